@@ -15,6 +15,10 @@ use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme};
 
+/// How much a server may send before its final status.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
+const MAX_INTERIM_HEADERS: usize = 128;
+
 /// Sends a GET request to `target` with the headers of `check`, and checks the status code of the response. `host` is
 /// the default of the header `Host`. The error is the cause of the failure.
 pub(super) fn get(
@@ -50,13 +54,37 @@ fn request(path: &str, host: &str, headers: &[String]) -> String {
 fn exchange(mut connection: impl GuestStream, request: &str, port: u16) -> Result<(), String> {
     let no_response = |_| format!("port {port} has sent no HTTP response");
     connection.write_all(request.as_bytes()).map_err(no_response)?;
-    let mut start = [0; b"HTTP/1.1 200".len()];
-    connection.read_exact(&mut start).map_err(no_response)?;
-    let code = start.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(&rest[2..]).ok()?.parse::<u16>().ok());
-    match code {
-        Some(200..=399) => Ok(()),
-        Some(code) => Err(format!("the HTTP status is {code}")),
-        None => Err(format!("port {port} does not speak HTTP")),
+    let mut received = Vec::new();
+    let mut buffer = [0; 1024];
+    while received.len() < MAX_RESPONSE_BYTES {
+        let len = connection.read(&mut buffer).map_err(no_response)?;
+        if len == 0 {
+            break;
+        }
+        received.extend_from_slice(&buffer[..len]);
+        match final_status(&received).map_err(|_| format!("port {port} does not speak HTTP"))? {
+            Some(200..=399) => return Ok(()),
+            Some(code) => return Err(format!("the HTTP status is {code}")),
+            None => {}
+        }
+    }
+    Err(format!("port {port} has sent no HTTP response"))
+}
+
+/// Returns the status code that follows any interim responses (RFC 9110, 15.2), or `None` if it has not arrived yet.
+fn final_status(mut received: &[u8]) -> Result<Option<u16>, httparse::Error> {
+    loop {
+        let mut headers = [httparse::EMPTY_HEADER; MAX_INTERIM_HEADERS];
+        let mut response = httparse::Response::new(&mut headers);
+        let result = response.parse(received);
+        // Only the status line of the final response matters.
+        if response.code.is_some_and(|code| !(100..200).contains(&code)) {
+            return Ok(response.code);
+        }
+        match result? {
+            httparse::Status::Complete(len) => received = &received[len..],
+            httparse::Status::Partial => return Ok(None),
+        }
     }
 }
 
@@ -133,6 +161,9 @@ mod tests {
             ("HTTP/1.0 200 OK\r\n", true),
             ("HTTP/1.1 302 Found", true),
             ("HTTP/1.1 503 Busy", false),
+            ("HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 \r\n", true),
+            ("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 500 Error\r\n", false),
+            ("HTTP/1.1 103 Early Hints\r\n\r\n", false),
             ("HTTP/1.1 2", false),
             ("-ERR unknown command", false),
             ("HTTP/1.1 \u{20ac}", false),
