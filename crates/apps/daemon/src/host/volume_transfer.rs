@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Returns the bad blocks of `image`. `bytes_per_s` limits the reads. Fails if the metadata is damaged or does not end at
 /// `commit`, and once `is_cancelled` is set.
-pub(crate) fn find_bad_blocks(
+fn find_bad_blocks(
     image: &Path,
     commit: Option<u64>,
     bytes_per_s: Option<u64>,
@@ -27,7 +27,8 @@ pub(crate) fn find_bad_blocks(
 ) -> Result<Vec<BadBlock>, VolumeError> {
     let volume = Volume::open_uncached(image)?;
     if volume.commit_number() != commit {
-        return Err(VolumeError::File { path: image.into(), source: io::Error::other("it has other commits") });
+        let source = io::Error::new(io::ErrorKind::InvalidData, "it has other commits");
+        return Err(VolumeError::File { path: image.into(), source });
     }
     volume.find_bad_blocks(|bytes| {
         if let Some(bytes_per_s) = bytes_per_s {
@@ -35,6 +36,21 @@ pub(crate) fn find_bad_blocks(
         }
         if is_cancelled.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })
+}
+
+/// Reads `image` as [`find_bad_blocks`] does, and returns its damage, if any. An error says nothing about the image.
+pub(crate) fn find_damage(
+    image: &Path,
+    commit: Option<u64>,
+    bytes_per_s: Option<u64>,
+    is_cancelled: &AtomicBool,
+) -> Result<Option<String>, VolumeError> {
+    match find_bad_blocks(image, commit, bytes_per_s, is_cancelled) {
+        Ok(bad_blocks) if bad_blocks.is_empty() => Ok(None),
+        Ok(bad_blocks) => Ok(Some(format!("{} blocks do not match their checksums", bad_blocks.len()))),
+        Err(error) if error.is_damage() => Ok(Some(error.to_string())),
+        Err(error) => Err(error),
+    }
 }
 
 /// A copy of a volume's content from other hosts.
@@ -135,4 +151,22 @@ impl Fetch {
 
 fn check_cancelled(is_cancelled: &AtomicBool) -> io::Result<()> {
     if is_cancelled.load(Ordering::Relaxed) { Err(io::Error::other("interrupted")) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_wrong_data_counts_as_damage() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = directory.path().join("volume.img");
+        let scrub = |commit| find_damage(&image, commit, None, &AtomicBool::new(false));
+        assert!(scrub(None).is_err(), "the image cannot be opened");
+        volume::create(&image, 1 << 20, None).unwrap();
+        assert_eq!(scrub(Volume::open(&image).unwrap().commit_number()).unwrap(), None);
+        assert!(scrub(Some(99)).unwrap().is_some());
+        fs::write(&image, vec![7; 1 << 20]).unwrap();
+        assert!(scrub(None).unwrap().is_some());
+    }
 }

@@ -324,16 +324,11 @@ impl<S: Store> Daemon<S> {
         let commit = image.and_then(|image| image.content.as_ref()?.version.commit);
         let bytes_per_s = is_routine.then_some(scrub::MAX_BYTES_PER_S);
         self.spawn_worker(key, Work::Scrub(id), move |is_cancelled| {
-            let cause = match volume_transfer::find_bad_blocks(&path, commit, bytes_per_s, is_cancelled) {
-                Ok(bad_blocks) if bad_blocks.is_empty() => {
-                    return Ok(WorkResult { integrity: Integrity::Intact, staging: None });
-                }
-                Ok(bad_blocks) => format!("{} blocks do not match their checksums", bad_blocks.len()),
-                Err(error) => error.to_string(),
+            let damage = volume_transfer::find_damage(&path, commit, bytes_per_s, is_cancelled);
+            let Some(cause) = damage.map_err(|error| Error::from_chain(&error))? else {
+                return Ok(WorkResult { integrity: Integrity::Intact, staging: None });
             };
-            if !is_cancelled.load(Ordering::Relaxed) {
-                tracing::warn!(image = %path.display(), "a copy of a volume is damaged: {cause}");
-            }
+            tracing::warn!(image = %path.display(), "a copy of a volume is damaged: {cause}");
             Ok(WorkResult { integrity: Integrity::Damaged, staging: None })
         })
     }

@@ -4,10 +4,11 @@
 
 use crate::host::space::GrowingFile;
 use crate::host::volume_copies::read_content;
-use crate::host::volume_transfer::find_bad_blocks;
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, wrong_state};
-use crate::requests::storage::{Format, receive_archive, receive_image, require_up_to_date, send_image, storage_error};
+use crate::requests::storage::{
+    Format, receive_archive, receive_image, require_up_to_date, send_image, storage_error, verify_upload,
+};
 use crate::store::records::{self, Store};
 use crate::store::volumes;
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, wire};
@@ -16,7 +17,6 @@ use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Capacity, Volume};
 use std::fs::{self, File};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 
 /// An error of the API, of a volume or of the host.
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
@@ -36,12 +36,8 @@ fn label_content(image: &Path, lineage: Lineage) -> Result<VolumeContent> {
 /// Verifies and labels a client's `image`, which is to replace the content of `volume`. Returns what it has.
 pub(super) fn prepare_import(volume: &VolumeRecord, image: &Path) -> Result<VolumeContent> {
     File::open(image)?.sync_all()?;
-    let content = label_content(image, volume.content.version.lineage.after_import(new_branch()?))?;
-    if !find_bad_blocks(image, content.version.commit, None, &AtomicBool::new(false))?.is_empty() {
-        let error = Error::new(ErrorCode::DiskError, "the image has damaged data");
-        return Err(error.hint("`pollux volume verify IMAGE` lists the damaged files").into());
-    }
-    Ok(content)
+    verify_upload(image)?;
+    label_content(image, volume.content.version.lineage.after_import(new_branch()?))
 }
 
 fn was_used(name: &str) -> Error {

@@ -19,6 +19,7 @@ use pollux_vmm::history::restore::cluster;
 use pollux_vmm::history::snapshot::{self, PrimaryRoute};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
+use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -188,6 +189,7 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let new = staging.path().join("volume.img");
         let file = receive_image(client, GrowingFile::new(&self.shared.space, &new, Some(records::name(name)?)))?;
+        verify_upload(&new)?;
         let usage = Volume::open(&new)?.usage();
         let _space = self.reserve_capacity(name, slot, usage.capacity, usage.on_disk)?;
         self.change_volume(name, slot, |image, min_bytes| {
@@ -316,6 +318,15 @@ pub(super) fn receive_image(client: &dyn Duplex, mut image: GrowingFile<'_>) -> 
     Volume::open(image.path)?;
     file.sync_all()?;
     Ok(file)
+}
+
+/// Fails unless all data of a client's `image`, which is on stable storage, matches its checksums.
+pub(super) fn verify_upload(image: &Path) -> Result<()> {
+    if !Volume::open_uncached(image)?.find_bad_blocks(|_| ControlFlow::Continue(()))?.is_empty() {
+        let error = Error::new(ErrorCode::DiskError, "the image has damaged data");
+        return Err(error.hint("`pollux volume verify ./FILE` lists the damaged files").into());
+    }
+    Ok(())
 }
 
 fn not_found(name: &str, cause: &str) -> Error {

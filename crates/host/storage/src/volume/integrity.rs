@@ -46,8 +46,10 @@ impl Volume {
                 }
                 for (_, block) in node.blocks.range(extent.page..extent.page + extent.pages) {
                     let block = BadBlock { offset: u64::from(block.number) * BLOCK_BYTES, checksum: block.checksum };
-                    if !self.read_bytes(block.offset, BLOCK_BYTES as usize).is_ok_and(|data| block.accepts(&data)) {
-                        bad_blocks.push(block);
+                    match self.read_bytes(block.offset, BLOCK_BYTES as usize) {
+                        Ok(data) if block.accepts(&data) => {}
+                        Err(error) if !error.is_damage() => return Err(error),
+                        _ => bad_blocks.push(block),
                     }
                 }
             }

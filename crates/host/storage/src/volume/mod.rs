@@ -68,6 +68,25 @@ pub enum VolumeError {
     Size { size: ByteSize },
 }
 
+impl VolumeError {
+    /// Returns whether the error shows that stored data is wrong or unreadable. Any other error, such as a lack of
+    /// descriptors, says nothing about the image.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        use rustix::io::Errno;
+        match self {
+            Self::Damaged { .. } | Self::DamagedFile { .. } => true,
+            Self::File { source, .. } => {
+                // File systems with checksums report their own damage with the last two.
+                let is_unreadable =
+                    matches!(Errno::from_io_error(source), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN));
+                is_unreadable || matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+            }
+            Self::Image(_) | Self::NewerVersion { .. } | Self::Cancelled | Self::Full(_) | Self::Size { .. } => false,
+        }
+    }
+}
+
 impl Hint for VolumeError {
     fn hint(&self) -> Option<String> {
         match self {
@@ -77,7 +96,7 @@ impl Hint for VolumeError {
             )),
             Self::NewerVersion { .. } => Some("upgrade this host".into()),
             Self::DamagedFile { .. } => Some(
-                "if the workload runs, name it instead of its image; `pollux volume cp --damaged` copies damaged \
+                "if the workload runs, name it as @WORKLOAD instead of its image; `pollux volume cp --damaged` copies damaged \
                  files"
                     .into(),
             ),
