@@ -104,12 +104,12 @@ fn verify_reports_the_first_differing_block_under_load() {
             wait_for_writes(10);
             assert_eq!(verify(), report(None));
         }
-        run_ok(&pair.dir, &["volume", "verify", "vm"]);
+        run_ok(&pair.dir, &["volume", "verify", "@vm"]);
         // The guest does not write there.
         let backup_image = fs::File::options().write(true).open(&pair.disks[1]).expect("access the disk image");
         backup_image.write_all_at(&[1], (50 << 20) + 5000).unwrap();
         assert_eq!(verify(), report(Some((50 << 20) + 4096)));
-        let (code, output) = pollux(&pair.dir, &["volume", "verify", "vm"]);
+        let (code, output) = pollux(&pair.dir, &["volume", "verify", "@vm"]);
         assert!(code == Some(1) && output.contains(&((50 << 20) + 4096).to_string()), "{output}");
     });
 }

@@ -97,7 +97,8 @@ impl NativeCopy<'_> {
         let name = &self.workload.name;
         if self.workload.primary.is_none() && self.workload.created_ms.is_some() {
             let message = format!("cannot copy the files of {name}: it is {}", self.workload.diagnosis.state);
-            let hint = format!("run `pollux start {name}`, or read its volumes with `pollux volume cp`");
+            let hint =
+                format!("run `pollux start {name}`, or read its volumes with `pollux volume cp @{name}:/PATH DIR`");
             return Err(Error::new(ErrorCode::WrongState, message).hint(hint).into());
         }
         let prefix = format!("{name}:");

@@ -38,5 +38,6 @@ mod store;
 mod trust;
 pub mod volume;
 mod volume_objects;
+mod volume_target;
 mod witness;
 pub mod workload;

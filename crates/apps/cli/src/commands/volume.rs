@@ -1,17 +1,17 @@
 //! `pollux volume`: reads, fills and resizes volumes, and compares the disks of a workload's replicas.
 //!
-//! An argument names an image, a workload and a path in it, or a volume of the cluster, in that order.
+//! The form of an argument alone decides what it names ([`Target`]), never what exists.
 
 use super::volume_objects::{self, CreateArgs, ListArgs, PruneArgs, RemoveArgs};
+use super::volume_target::{self, Target};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::mount_args::is_image_name;
 use crate::output::{self, sanitize};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response,
+    ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response, Role,
     StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
 };
 use pollux_io::outfile::{self, Content};
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Create a volume or an image (FILE.img), or replace a stopped workload's volume with a new one
+    /// Create a volume or an image file, or replace a stopped workload's volume with a new one
     Create {
         #[command(flatten)]
         target: NewVolume,
@@ -39,7 +39,7 @@ pub enum VolumeCommand {
     /// List the volumes, or the files in one volume
     #[command(alias = "list")]
     Ls {
-        /// A volume, a workload or an image, and a path in it
+        /// A volume, @WORKLOAD or ./FILE, and a path in it
         #[arg(value_name = "VOLUME[:/PATH]", conflicts_with_all = ["quiet", "filter"])]
         source: Option<String>,
         #[command(flatten)]
@@ -63,7 +63,7 @@ pub enum VolumeCommand {
     ///
     /// The copies are never set-user-ID or set-group-ID, and have no capabilities.
     Cp {
-        /// A volume, a workload or an image, and a path in it
+        /// A volume, @WORKLOAD or ./FILE, and a path in it
         #[arg(value_name = "VOLUME:/PATH")]
         source: String,
         /// The destination; in an existing directory the copy keeps its name
@@ -74,7 +74,7 @@ pub enum VolumeCommand {
     },
     /// Change the capacity of a volume
     Resize {
-        /// A volume; a workload, with the mount point if it has several volumes; or an image that is not in use
+        /// A volume; @WORKLOAD, with the mount point if it has several volumes; or ./FILE, if it is not in use
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The new capacity
@@ -82,7 +82,7 @@ pub enum VolumeCommand {
     },
     /// Write the files of a volume, as of one instant, as a tar archive
     Export {
-        /// A volume, a workload or an image, and a path in it
+        /// A volume, @WORKLOAD or ./FILE, and a path in it
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The archive to write [default: standard output]
@@ -98,14 +98,14 @@ pub enum VolumeCommand {
     },
     /// Compare the disks of a workload's replicas, and check all data in its volumes; exits with 1 for a fault
     Verify {
-        /// A volume; a workload, with the mount point if it is stopped and has several volumes; or an image that is not in use
+        /// A volume; @WORKLOAD for all its disks, or with the mount point if it is stopped and has several volumes; or ./FILE
         name: String,
     },
 }
 
 #[derive(Args, Debug)]
 pub struct NewVolume {
-    /// The volume's name, the image to create, or WORKLOAD:/MOUNT_POINT
+    /// The volume's name, ./FILE for a new image file, or @WORKLOAD:/MOUNT_POINT
     #[arg(value_name = "VOLUME")]
     image: PathBuf,
     /// The capacity; a volume takes only the space of its data [default: it grows as needed]
@@ -140,22 +140,23 @@ impl NewVolume {
     fn create(&self, settings: &CreateArgs, build: Option<BuildImage<'_>>, global: &GlobalArgs) -> Result<()> {
         let Self { image, size, .. } = self;
         let text = &*image.to_string_lossy();
-        let (name, path) = text.split_once(":/").map_or((text, None), |(name, path)| (name, Some(path)));
+        let (target, path) = Target::parse(text);
         let create_empty = |image: &Path, capacity| create_image(image, capacity, None);
-        if is_image(name) {
+        if let Target::File(_) = target {
+            ensure!(path.is_none(), invalid_argument("the path lies inside the volume", "name the file itself"));
             ensure!(*settings == CreateArgs::default(), invalid_argument("an image has no labels", "leave them out"));
             let message = format!("cannot create {text}: the file exists");
             ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
             build.unwrap_or(&create_empty)(image, self.capacity())?;
             return global.print_message(format_args!("created {text}"));
         }
-        if path.is_some() {
+        let (Target::Volume(name), None) = (target, path) else {
             let source = Source::parse(text, global)?;
             return self.replace(&source, build.unwrap_or(&create_empty), false, global);
-        }
+        };
         let is_new = volume_objects::create(name, *size, settings, build.is_some(), global)?;
         let Some(build) = build else { return global.print_message(name) };
-        let result = self.replace(&Source::named(text, "", global)?, build, is_new, global);
+        let result = self.replace(&Source::parse(text, global)?, build, is_new, global);
         if result.is_err() && is_new {
             // The volume is empty, and the first error is the one to report.
             let _ = global.daemon()?.remove_volume(name, false);
@@ -246,10 +247,6 @@ fn check_destination(to: &Path, global: &GlobalArgs) -> Result<()> {
         return Err(invalid_argument(message, "name a directory that no workload mounts").into());
     }
     Ok(())
-}
-
-fn is_image(name: &str) -> bool {
-    name.contains('/') || is_image_name(name)
 }
 
 enum Location {
@@ -370,22 +367,12 @@ struct Source<'a> {
 
 impl<'a> Source<'a> {
     fn parse(text: &'a str, global: &GlobalArgs) -> Result<Self> {
-        let (name, path) = text.split_once(":/").map_or((text, None), |(name, path)| (name, Some(path)));
-        if is_image(name) {
-            return Ok(Self { text, location: Location::Image(name.into()), path: path.unwrap_or_default().into() });
-        }
-        // A volume often has the name of its workload.
-        let in_workload = Self::in_workload(text, name, path, global);
-        let is_missing = |error: &anyhow::Error| {
-            error.downcast_ref::<Error>().is_some_and(|error| error.code == ErrorCode::NotFound)
-        };
-        match in_workload {
-            Err(error) if is_missing(&error) && global.client().is_in_cluster() => {
-                let is_workload = global.workload(name).and_then(|workload| workload.info()).is_ok();
-                Self::named(text, path.unwrap_or_default(), global)
-                    .map_err(|other| if is_workload && is_missing(&other) { error } else { other })
-            }
-            result => result,
+        let (target, path) = Target::parse(text);
+        let inside = path.unwrap_or_default();
+        match target {
+            Target::File(file) => Ok(Self { text, location: Location::Image(file.into()), path: inside.into() }),
+            Target::Workload(name) => Self::in_workload(text, name, path, global),
+            Target::Volume(name) => Self::named(text, name, inside, global),
         }
     }
 
@@ -410,20 +397,22 @@ impl<'a> Source<'a> {
             Some((*slot, inside.components().as_path().to_str()?.to_owned()))
         });
         let (slot, path) = found.ok_or_else(|| {
-            let choices =
-                mounts.iter().map(|(_, mount)| format!("{name}:{}", mount.target)).reduce(|a, b| format!("{a} or {b}"));
+            let choices = mounts
+                .iter()
+                .map(|(_, mount)| format!("@{name}:{}", mount.target))
+                .reduce(|a, b| format!("{a} or {b}"));
             let hint = choices.map_or("the workload has no volume".into(), |choices| format!("name {choices}"));
             Error::new(ErrorCode::NotFound, format!("cannot find a volume at {text}")).hint(hint)
         })?;
         Ok(Self { text, location: Location::Remote(RemoteVolume::of_workload(client, slot, is_running)), path })
     }
 
-    /// Finds the cluster's volume whose name starts `text`.
-    fn named(text: &'a str, path: &str, global: &GlobalArgs) -> Result<Self> {
-        let name = text.split_once(":/").map_or(text, |(name, _)| name);
+    /// Finds the cluster's volume `name`.
+    fn named(text: &'a str, name: &str, path: &str, global: &GlobalArgs) -> Result<Self> {
         let daemon = global.daemon()?.with_timeout(None);
         let mut volume = RemoteVolume::Detached { daemon: daemon.clone(), name: name.into() };
-        if let Some(workload) = daemon.volume(name)?.workload {
+        let info = daemon.volume(name).map_err(|error| volume_target::explain_missing(error, name, global))?;
+        if let Some(workload) = info.workload {
             let client = global.workload(&workload)?.with_timeout(None);
             let (machine, is_running) = find_machine(&client)?;
             let mut slots = (0..=u8::MAX).zip(machine.volumes());
@@ -540,16 +529,19 @@ impl<'a> Source<'a> {
 }
 
 fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
-    let name = text.split_once(":/").map_or(text, |(name, _)| name);
-    let machine = (!is_image(name)).then(|| find_machine(&global.workload(name)?));
-    if matches!(machine, Some(Ok((Machine::Riscv(_) | Machine::Kvm(_), _) | (_, true)))) {
-        ensure!(name == text, invalid_argument("replicas compare all their disks", "leave out the path"));
-        return compare_replicas(name, global);
+    if let (Target::Workload(name), path) = Target::parse(text) {
+        let (machine, is_running) = find_machine(&global.workload(name)?)?;
+        if path.is_none() && (is_running || !matches!(machine, Machine::Native(_))) {
+            return compare_replicas(name, None, global);
+        }
     }
     let source = Source::parse(text, global)?;
     source.require_root()?;
     let damaged = match source.location {
         Location::Image(image) => volume::find_damage(&image)?,
+        Location::Remote(RemoteVolume::Running { client, slot }) if client.status()?.role == Role::Primary => {
+            return compare_replicas(&client.name, Some(slot), global);
+        }
         Location::Remote(volume) => {
             volume.with_copy(&std::env::temp_dir(), (global, &Cancellation::on_signals()?), volume::find_damage)?
         }
@@ -563,12 +555,14 @@ fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
     Ok(u8::from(!damaged.is_empty()))
 }
 
-fn compare_replicas(name: &str, global: &GlobalArgs) -> Result<u8> {
+/// Compares the disk `only_slot` of the workload `name` on its replicas, or else all its disks.
+fn compare_replicas(name: &str, only_slot: Option<u8>, global: &GlobalArgs) -> Result<u8> {
     // Reading large disks can take arbitrarily long.
-    let disks = match global.workload(name)?.with_timeout(None).call(ReplicaRequest::VerifyDisks)? {
+    let mut disks = match global.workload(name)?.with_timeout(None).call(ReplicaRequest::VerifyDisks)? {
         Response::Disks(disks) => disks,
         other => return Err(other.into_unexpected_error().into()),
     };
+    disks.retain(|disk| only_slot.is_none_or(|slot| disk.slot == slot));
     let mut lines = Vec::new();
     for DiskReport { slot, image, bytes, differs_at, differs_on, damaged_files } in &disks {
         let disk = format!("disk {slot} ({})", image.display());

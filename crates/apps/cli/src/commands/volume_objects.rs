@@ -34,7 +34,7 @@ pub struct ListArgs {
 
 #[derive(Args, Debug)]
 pub struct RemoveArgs {
-    /// Each a volume, an image, or NAME@TIME as `pollux rm` and `pollux cluster recover NAME` print it
+    /// Each a volume, ./FILE, or NAME@TIME as `pollux rm` and `pollux cluster recover NAME` print it
     #[arg(required = true)]
     names: Vec<String>,
     /// Do not fail for a volume that does not exist, and do not ask for confirmation
@@ -112,6 +112,10 @@ pub fn create(
     replaces_files: bool,
     global: &GlobalArgs,
 ) -> Result<bool> {
+    if is_image_name(name) {
+        let message = format!("cannot create the volume {name}: `--volume` takes such a name for a file");
+        return Err(invalid_argument(message, &format!("write ./{name} for the file")).into());
+    }
     daemon::ensure_running(global)?;
     let labels = args.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
     let labels = labels.map(|(name, value)| (name.into(), value.into())).collect();
@@ -214,7 +218,7 @@ pub fn remove(args: &RemoveArgs, global: &GlobalArgs) -> Result<u8> {
 
 fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> {
     let is_confirmed = args.yes || args.force;
-    if name.contains(['/', '@']) || is_image_name(name) {
+    if name.contains(['/', '@']) {
         ensure!(!args.abandon, invalid_argument("--abandon is only for a volume of the cluster", "leave it out"));
         return remove_files(Path::new(name), is_confirmed, global);
     }
@@ -226,6 +230,7 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
     }
     match global.daemon()?.remove_volume(name, args.abandon) {
         Err(error) if error.code == ErrorCode::NotFound && args.force => Ok(()),
+        Err(error) if is_image_name(name) => Err(super::volume_target::explain_missing(error, name, global).into()),
         result => result.map_err(Into::into).and_then(|()| global.print_message(format_args!("removed {name}"))),
     }
 }
@@ -236,7 +241,7 @@ fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result
         if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files would be deleted") }
     };
     let text = image.display().to_string();
-    if image.is_file() {
+    if text.contains('/') && image.is_file() {
         confirm(&text)?;
         volume::remove(image)?;
         return global.print_message(format_args!("removed {text}"));

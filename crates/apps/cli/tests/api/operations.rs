@@ -42,9 +42,9 @@ fn command_line_manages_a_remote_cluster_while_a_host_is_down() {
     assert_eq!(session.request("add").as_deref(), Some("4"));
     run("cp vm:/data/n copied");
     assert_eq!(std::fs::read(home.path().join("copied")).expect("the copy exists").len(), 4);
-    run("volume export vm -o data.tar");
-    run("volume import data.img data.tar");
-    assert!(run("volume ls data.img").contains(r#""name":"n""#));
+    run("volume export @vm -o data.tar");
+    run("volume import ./data.img data.tar");
+    assert!(run("volume ls ./data.img").contains(r#""name":"n""#));
     let mut console =
         remote("console vm").stdin(Stdio::piped()).stderr(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let first_line = BufReader::new(console.stderr.as_mut().unwrap()).lines().next();

@@ -164,7 +164,7 @@ fn connections_and_volumes_survive_takeovers_with_two_backups() {
     assert_eq!(session.request("cat /sys/devices/system/cpu/online").as_deref(), Some("0-1"));
     assert_eq!(cluster.run_expect_err(0, &["protect", "vm", "--strategy", "lockstep"]).code, ErrorCode::InvalidSpec);
     let mut counts = 1..;
-    for command in ["test-failover vm", "switchover vm", "volume verify vm", "test-failover vm"] {
+    for command in ["test-failover vm", "switchover vm", "volume verify @vm", "test-failover vm"] {
         let [primary, _] = cluster.wait_for_primary_and_backup();
         let generation = cluster.status(primary).generation;
         for count in counts.by_ref().take(10) {

@@ -177,7 +177,7 @@ fn switchover_keeps_both_processes_and_a_failover_still_works() {
             assert_eq!(pids(), first_pids);
             service.check();
         }
-        cluster.run_ok(0, &["volume", "verify", "vm"]);
+        cluster.run_ok(0, &["volume", "verify", "@vm"]);
         cluster.run_ok(0, &["test-failover", "vm"]);
         service.check();
         cluster.run_ok(0, &["restart", "--force", "vm"]);
@@ -215,7 +215,7 @@ fn checkpoints_keep_connections_and_volumes_through_takeovers() {
         assert_eq!(cluster.status(primary).generation, before.generation, "a backup has left before `{command}`");
         cluster.run_ok(0, &Vec::from_iter(command.split(' ')));
     }
-    cluster.run_ok(0, &["volume", "verify", "vm"]);
+    cluster.run_ok(0, &["volume", "verify", "@vm"]);
     cluster.run_ok(0, &["test-failover", "vm"]);
     session.check();
 }

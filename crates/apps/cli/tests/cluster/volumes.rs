@@ -31,7 +31,7 @@ fn workload_reads_intact_data_from_a_block_that_is_damaged_on_one_replica() {
         let read =
             eventually("the program has ended", || cluster.run(0, &["exec", "vm", "/bin/sh", "-c", &script]).ok());
         assert_eq!(read.trim(), name);
-        eventually("both copies are intact", || cluster.run(0, &["volume", "verify", "vm"]).ok());
+        eventually("both copies are intact", || cluster.run(0, &["volume", "verify", "@vm"]).ok());
         service.check();
     }
 }
@@ -46,7 +46,7 @@ fn host_that_has_missed_a_resize_becomes_backup_and_primary() {
     let mut service = ServiceClient::connect(MachineKind::Native, address);
     cluster.signal(backup, Signal::KILL);
     service.check();
-    cluster.run_ok(primary, &["volume", "resize", "vm", "100M"]);
+    cluster.run_ok(primary, &["volume", "resize", "@vm", "100M"]);
     cluster.restart(backup);
     cluster.wait_for_primary_and_backup();
     cluster.run_ok(0, &["switchover", "vm"]);
@@ -61,7 +61,7 @@ fn backup_with_checkpoints_follows_a_resize() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Native);
     cluster.run_ok(0, &["protect", "vm", "--strategy", "checkpoint"]);
-    cluster.run_ok(0, &["volume", "resize", "vm", "100M"]);
+    cluster.run_ok(0, &["volume", "resize", "@vm", "100M"]);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     let icount = cluster.status(primary).machine.icount;
     eventually("the backup has a later checkpoint", || {
@@ -70,7 +70,7 @@ fn backup_with_checkpoints_follows_a_resize() {
     });
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
     service.check();
-    cluster.run_ok(0, &["volume", "verify", "vm"]);
+    cluster.run_ok(0, &["volume", "verify", "@vm"]);
 }
 
 #[test]
@@ -83,12 +83,29 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
     let replace = || cluster.client(0).daemon().storage("vm", &StorageRequest::ReplaceVolume { slot: 0 });
     run("switchover vm");
     service.check();
-    assert_eq!([fail("volume create -y vm:/data").code, replace().unwrap_err().code], [ErrorCode::WrongState; 2]);
+    assert_eq!([fail("volume create -y @vm:/data").code, replace().unwrap_err().code], [ErrorCode::WrongState; 2]);
     run("stop --force vm");
-    run(&format!("volume export vm -o {archive}"));
-    assert!(fail("volume create vm:/data").message.contains("confirmation"));
+    run(&format!("volume export @vm -o {archive}"));
+    assert!(fail("volume create @vm:/data").message.contains("confirmation"));
 
-    // An upload replaces nothing if it is no volume, or if the workload has run meanwhile.
+    // A volume with the workload's name is another volume.
+    assert!(fail("volume ls vm").hint.is_some_and(|hint| hint.contains("@vm")));
+    run("volume create vm");
+    assert_eq!(run("volume ls vm"), "");
+    assert_eq!(fail("volume ls vm:/data/n").code, ErrorCode::NotFound);
+    run("volume rm vm");
+
+    // An upload replaces nothing if it is damaged, if it is no volume, or if the workload has run meanwhile.
+    let [files, damaged] = ["files", "damaged.img"].map(|name| path_in(cluster.directory(), name));
+    std::fs::create_dir(&files).unwrap();
+    std::fs::write(format!("{files}/file"), [7; 8192]).unwrap();
+    run(&format!("volume create {damaged} --size 4M --from {files}"));
+    let mut bytes = std::fs::read(&damaged).unwrap();
+    bytes.chunks_mut(4096).find(|block| **block == [7; 4096]).unwrap()[0] = 0;
+    std::fs::write(&damaged, bytes).unwrap();
+    let mut connection = replace().unwrap().1;
+    pollux_api::send_file(&std::fs::File::open(damaged).unwrap(), connection.stream(), || Ok(())).unwrap();
+    assert_eq!(connection.receive().unwrap_err().code, ErrorCode::DiskError);
     run(&format!("volume create {empty}"));
     let uploads =
         [(&archive, ErrorCode::DiskError), (&empty, ErrorCode::WrongState)].map(|it| (it, replace().unwrap().1));
@@ -99,28 +116,28 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
         pollux_api::send_file(&std::fs::File::open(path).unwrap(), connection.stream(), || Ok(())).unwrap();
         assert_eq!(connection.receive().unwrap_err().code, code);
     }
-    run("volume ls vm:/data/n");
+    run("volume ls @vm:/data/n");
 
     cluster.signal(1, Signal::KILL);
-    for args in ["volume ls vm", "volume create -y vm:/data --size 16M"] {
+    for args in ["volume ls @vm", "volume create -y @vm:/data --size 16M"] {
         assert!(fail(args).message.contains("host2"));
     }
     cluster.restart(1);
-    eventually("the host is up", || cluster.run(0, &["volume", "verify", "vm"]).ok());
+    eventually("the host is up", || cluster.run(0, &["volume", "verify", "@vm"]).ok());
     // The new image is shorter than the one that the workload was created with.
-    run(&format!("volume import -y vm:/data {archive} --size 4M"));
+    run(&format!("volume import -y @vm:/data {archive} --size 4M"));
     for args in [
-        "volume resize vm 6M",
+        "volume resize @vm 6M",
         "start vm",
-        "volume verify vm",
-        "volume resize vm 8M",
+        "volume verify @vm",
+        "volume resize @vm 8M",
         "switchover vm",
         "restart --force vm",
     ] {
         _ = run(args);
     }
     service.check_restarted();
-    assert_eq!(fail("volume ls vm:/data/mistake").code, ErrorCode::NotFound);
+    assert_eq!(fail("volume ls @vm:/data/mistake").code, ErrorCode::NotFound);
 
     run("rm --force vm");
     let volume = run("volume ls -q");

@@ -55,7 +55,7 @@ fn is_intact(cluster: &Cluster, host: usize) -> bool {
 
 /// Runs `volume verify`, and returns what it has printed if it has found a fault.
 fn verify(cluster: &Cluster) -> Option<String> {
-    let output = cluster.command(0).args(["volume", "verify", "vm"]).output().expect("run the command");
+    let output = cluster.command(0).args(["volume", "verify", "@vm"]).output().expect("run the command");
     (!output.status.success()).then(|| String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
 

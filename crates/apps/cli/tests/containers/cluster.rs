@@ -83,5 +83,5 @@ fn volume_shrinks_to_its_last_explicit_size_and_grows_again() {
         (usage.capacity == 16 << 20).then_some(())
     });
     run("dd if=/dev/zero of=/logs/second bs=1M count=30 conv=fsync status=none");
-    cluster.run_ok(0, &["volume", "verify", "vm"]);
+    cluster.run_ok(0, &["volume", "verify", "@vm"]);
 }

@@ -90,7 +90,7 @@ fn soak_named_volume_outlives_its_workloads_and_their_hosts() {
     user.fail_on(&cluster, 0, "exec reader cat /old/logs/copy", "No such file");
     run("rollback reader");
     assert_eq!(run("exec reader cat /old/logs/copy"), expected);
-    run("volume verify reader");
+    run("volume verify @reader");
 
     run("rm -f reader");
     run("volume prune -f");
@@ -119,7 +119,7 @@ fn soak_volume_survives_the_host_of_a_workload_that_has_not_used_it_yet() {
     wait_for_copies(&cluster, 0, "data");
     run(0, "stop second");
     run(0, "apply --name second -v data:/data");
-    run(0, "volume ls second:/data/file");
+    run(0, "volume ls @second:/data/file");
     cluster.signal(lost, Signal::KILL);
     eventually("the workload is removed", || cluster.run(1 - lost, &["rm", "second"]).ok());
     run(1 - lost, "volume ls data:/file");

@@ -82,11 +82,11 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("pause", [KeepsPair(pause); 2]),
     ("unpause", [KeepsPair(resume); 2]),
-    ("volume ls", [Refused("volume ls vm"), KeepsPair(|s| assert_eq!(s.json("volume ls vm:/data/n")["size"], 8))]),
+    ("volume ls", [Refused("volume ls @vm"), KeepsPair(|s| assert_eq!(s.json("volume ls @vm:/data/n")["size"], 8))]),
     ("volume inspect", [KeepsPair(inspect_volumes); 2]),
-    ("volume cp", [Refused("volume cp vm:/a b"), KeepsPair(|s| copies_volume(s, "cp vm:/data/n", 8))]),
-    ("volume export", [Refused("volume export vm"), KeepsPair(|s| copies_volume(s, "export vm:/data/n -o", 2048))]),
-    ("volume resize", [Refused("volume resize vm 1G"), KeepsPair(resize_volume)]),
+    ("volume cp", [Refused("volume cp @vm:/a b"), KeepsPair(|s| copies_volume(s, "cp @vm:/data/n", 8))]),
+    ("volume export", [Refused("volume export @vm"), KeepsPair(|s| copies_volume(s, "export @vm:/data/n -o", 2048))]),
+    ("volume resize", [Refused("volume resize @vm 1G"), KeepsPair(resize_volume)]),
     ("volume verify", [KeepsPair(verify); 2]),
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
@@ -114,13 +114,13 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("cluster recover", [ChangesPair(recover); 2]),
     ("stop", [KeepsPair(stop); 2]),
     ("wait", [KeepsPair(|s| assert!(s.json("wait vm")["exit_status"].is_u64())); 2]),
-    ("volume create", [Refused("volume create vm:/a"), KeepsPair(export_and_empty_volume)]),
+    ("volume create", [Refused("volume create @vm:/a"), KeepsPair(export_and_empty_volume)]),
     // The next row checks the data.
     (
         "volume import",
         [
-            Refused("volume import vm:/a b"),
-            KeepsPair(|s| _ = s.json(&format!("volume import -y vm:/data {}", s.path("data.tar")))),
+            Refused("volume import @vm:/a b"),
+            KeepsPair(|s| _ = s.json(&format!("volume import -y @vm:/data {}", s.path("data.tar")))),
         ],
     ),
     ("start", [ChangesPair(|s| restarts(s, "start vm")); 2]),
@@ -315,20 +315,20 @@ fn copies_volume(s: &mut TestWorkload<'_>, command: &str, bytes: u64) {
 }
 
 fn export_and_empty_volume(s: &mut TestWorkload<'_>) {
-    s.json(&format!("volume export vm -o {}", s.path("data.tar")));
-    s.json("volume create --yes vm:/data");
-    assert_eq!(s.cluster.run_expect_err(s.hosts[2], &["volume", "ls", "vm:/data/n"]).code, ErrorCode::NotFound);
+    s.json(&format!("volume export @vm -o {}", s.path("data.tar")));
+    s.json("volume create --yes @vm:/data");
+    assert_eq!(s.cluster.run_expect_err(s.hosts[2], &["volume", "ls", "@vm:/data/n"]).code, ErrorCode::NotFound);
     assert_eq!(s.json("volume ls")["usage"]["capacity"], 40 << 20);
 }
 
 fn resize_volume(s: &mut TestWorkload<'_>) {
-    s.json("volume resize vm:/data 40M");
+    s.json("volume resize @vm:/data 40M");
     assert_eq!(s.json("volume ls")["usage"]["capacity"], 40 << 20);
     s.service.check();
 }
 
 fn verify(s: &mut TestWorkload<'_>) {
-    let report = s.json("volume verify vm");
+    let report = s.json("volume verify @vm");
     assert!(report["disks"][0]["bytes"].is_u64() && report["disks"][0]["differs_at"].is_null(), "{report}");
 }
 

@@ -50,7 +50,7 @@ fn random_operations_give_the_same_files_as_on_linux_on_both_replicas() {
         let status = primary.wait(4 * TIMEOUT).expect("the program ends");
         assert!(status.success(), "seed {seed}: {status}: {}", shell(dir, "cat exercise.a"));
         backup.expect_exit(0);
-        shell(dir, "cmp a.img b.img; rm -rf found; $0 volume cp b.img:/ found; diff -r expected found");
+        shell(dir, "cmp a.img b.img; rm -rf found; $0 volume cp ./b.img:/ found; diff -r expected found");
         run_ok(dir, &["cluster", "store", "forget", "vm", "--store", &store(dir)]);
     }
 }
@@ -120,16 +120,16 @@ fn archives_are_exchanged_with_gnu_tar() {
         truncate -s 9M sparse; echo end >> sparse; chmod 750 a; chmod 4711 empty; touch -d @1000 a; cd ..
         describe() { (cd $1; find * -printf '%p %M %n %l %Ts\n' | sort; find . -type f | sort | xargs cksum); }
         for format in '--format=gnu --sparse' --format=pax; do
-            tar -C in $format -c . | $0 volume import a.img - --size 4M; $0 volume resize a.img 5G
-            $0 volume export a.img | tar -C out -xp
+            tar -C in $format -c . | $0 volume import ./a.img - --size 4M; $0 volume resize ./a.img 5G
+            $0 volume export ./a.img | tar -C out -xp
             [ "$(describe in)" = "$(describe out)" ]
-            ! $0 volume export a.img -o a.img 2>&1 || exit
-            $0 volume export a.img -o whole.tar; head -c 1024 whole.tar > part.tar
-            ! $0 volume resize a.img 1M 2>&1 || exit; $0 volume rm --yes a.img; [ ! -e a.img -a ! -e a.img.pollux-changes ]
+            ! $0 volume export ./a.img -o a.img 2>&1 || exit
+            $0 volume export ./a.img -o whole.tar; head -c 1024 whole.tar > part.tar
+            ! $0 volume resize ./a.img 1M 2>&1 || exit; $0 volume rm --yes ./a.img; [ ! -e a.img -a ! -e a.img.pollux-changes ]
         done
-        ! $0 volume import a.img part.tar 2>&1 || exit; ! $0 volume rm --yes ./whole.tar 2>&1 || exit
-        tar -C in --format=pax --sparse -c . > sparse.tar; ! $0 volume import a.img sparse.tar 2>&1 || exit
-        tar -C in -Pc ../part.tar > escape.tar; ! $0 volume import a.img escape.tar 2>&1 || exit; [ ! -e a.img ]"#;
+        ! $0 volume import ./a.img part.tar 2>&1 || exit; ! $0 volume rm --yes ./whole.tar 2>&1 || exit
+        tar -C in --format=pax --sparse -c . > sparse.tar; ! $0 volume import ./a.img sparse.tar 2>&1 || exit
+        tar -C in -Pc ../part.tar > escape.tar; ! $0 volume import ./a.img escape.tar 2>&1 || exit; [ ! -e a.img ]"#;
     let output = shell(temp.path(), script);
     for expected in ["cannot fit the files", "truncated", "not a volume image", "invalid file name", "--format=gnu"] {
         assert!(output.contains(expected), "{expected}: {output}");
@@ -141,10 +141,10 @@ fn link_from_an_earlier_copy_is_not_followed() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     shell(dir, "mkdir -p home backup first second/data; ln -s $PWD/home first/data; : > second/data/keys");
-    shell(dir, "$0 volume create first.img --from first; $0 volume create second.img --from second");
+    shell(dir, "$0 volume create ./first.img --from first; $0 volume create ./second.img --from second");
     for destination in ["backup", "new"] {
-        shell(dir, &format!("$0 volume cp first.img:/data {destination}"));
-        shell(dir, &format!("! $0 volume cp second.img:/data {destination}"));
+        shell(dir, &format!("$0 volume cp ./first.img:/data {destination}"));
+        shell(dir, &format!("! $0 volume cp ./second.img:/data {destination}"));
         assert_eq!(shell(dir, "ls home"), "", "{destination}");
     }
 }
@@ -156,7 +156,7 @@ fn damaged_block_is_named_and_never_read() {
     let image = path_in(temp.path(), "a.img");
     shell(
         dir,
-        "mkdir in; printf %08191d\\\\nmarker 0 > in/file; $0 volume create a.img --from in; $0 volume verify a.img",
+        "mkdir in; printf %08191d\\\\nmarker 0 > in/file; $0 volume create ./a.img --from in; $0 volume verify ./a.img",
     );
     damage(image.as_ref(), b"marker");
     assert_eq!(
@@ -166,7 +166,7 @@ fn damaged_block_is_named_and_never_read() {
     for command in [&["cp", &image, &path_in(dir, "out")][..], &["export", &image]] {
         assert!(pollux(dir, &[&["volume"], command].concat()).1.contains("file\" from the volume: its data near byte"));
     }
-    assert!(shell(dir, "$0 volume cp --damaged a.img:/ rescued").contains("damaged: rescued/file"));
+    assert!(shell(dir, "$0 volume cp --damaged ./a.img:/ rescued").contains("damaged: rescued/file"));
     let script = "{ read line; echo ${#line} intact; read line; echo \"<$line>\"; } < /data/file";
     let output = run_ok(dir, &["run", "-v", &format!("{image}:/data"), "--", "/bin/sh", "-c", script]);
     assert!(["8191 intact", "block: byte 8192 of \"file\"", "<>"].iter().all(|text| output.contains(text)), "{output}");

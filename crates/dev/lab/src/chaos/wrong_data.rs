@@ -43,7 +43,8 @@ impl Chaos<'_> {
             image.write_all_at(b"\xde\xad\xbe\xef", offset + 40)?;
         }
         // The next pass of the scrub may be minutes away. This starts one on the replica that needs it.
-        let is_intact = self.deployment.testbed.run(0, &["volume", "verify", self.name(target)]).is_ok();
+        let is_intact =
+            self.deployment.testbed.run(0, &["volume", "verify", &format!("@{}", self.name(target))]).is_ok();
         tracing::info!("  volume verify has found {}", if is_intact { "nothing" } else { "it" });
         let is_repaired = || Ok((read()? == intact && Volume::open(&path).is_ok()).then_some(()));
         wait_until(TIMEOUT, is_repaired).context("the damage was not repaired")
