@@ -378,8 +378,11 @@ impl<S: Store> Daemon<S> {
             let replicas = self.view.last_reports(name).map(|(_, replica)| (replica.number, replica.state.clone()));
             let context = (entry.revision, replicas.collect());
             let read_at = Instant::now();
-            let is_settled =
-                |cached: &CachedClaim| state.requested.desired != DesiredState::Running && !cached.claim.is_held;
+            let is_settled = |cached: &CachedClaim| {
+                // A recovery writes the record before the claim.
+                let is_recovering = cached.claim.generation < state.recovered_generation;
+                state.requested.desired != DesiredState::Running && !cached.claim.is_held && !is_recovering
+            };
             let is_current = |cached: &CachedClaim| {
                 cached.context == context && (is_settled(cached) || cached.read_at.elapsed() < CLAIM_MAX_AGE)
             };

@@ -151,6 +151,8 @@ pub enum ReplicaRequest {
     },
     /// Cancels the copy to a new backup or snapshot that is in progress.
     CancelJoin,
+    /// Stops waiting for the first backup. A copy to a new backup continues.
+    RunWithoutBackup,
     /// Releases all backups, or stops waiting for the first backup.
     Unprotect,
     /// Starts a handover to a backup. This replica and its other backup continue as backups of that one, unless this one's

@@ -334,10 +334,11 @@ impl ClusterView {
         if !workload.requirements.has_data {
             let is_requested =
                 workload.phase.start() > Some(claim.number) && workload.requested.desired == DesiredState::Running;
-            if !is_requested || claim.is_held || self.is_alive(self.disk_host(workload)) {
+            if !is_requested || claim.is_held || self.can_start_on(self.disk_host(workload)) {
                 return None;
             }
-            let (host, _) = self.replicas(&workload.name).find(|(_, replica)| !replica.lacks_boot_files)?;
+            let mut replicas = self.replicas(&workload.name);
+            let (host, _) = replicas.find(|(host, replica)| !replica.lacks_boot_files && self.can_start_on(host))?;
             return self.plan_from_reports(workload, claim, host).ok().filter(|recovery| recovery.volumes.is_empty());
         }
         let block = self.check_start(workload, claim);
@@ -397,7 +398,7 @@ impl ClusterView {
         let newest = self.newest_generation(workload, claim);
         let last_host = self.disk_host(workload);
         let mut losses = Vec::new();
-        if claim.is_held && !self.is_alive(last_host) {
+        if claim.is_held && !self.is_alive(last_host) && !self.is_primary_unused(workload, claim) {
             losses.push(format!("it may still run on {last_host}, which is unreachable: switch that host off first"));
         }
         let usable_copy = self.usable_copy(workload, host);
@@ -452,6 +453,7 @@ impl ClusterView {
         let is_last_primary = !is_restored && self.disk_host(workload) == host;
         let is_current = match self.check_start(workload, claim) {
             _ if is_sealed && !copy.predates_restore => true,
+            _ if !is_restored && self.has_final_disks(workload, claim, copy) => true,
             Err(StartBlock::CopyLost | StartBlock::CopyDamaged | StartBlock::CopyBehind { .. }) => false,
             Err(StartBlock::CommitInterrupted { complete }) => complete == *host,
             // The last report of a host that is down may predate the end of its takeover.
@@ -471,7 +473,9 @@ impl ClusterView {
             );
         }
         for (other, other_copy) in self.other_copies(workload, host) {
-            if other_copy.containment_in(copy) > Containment::Unproven {
+            // A primary starts a branch before it executes anything.
+            let is_unused = other_copy.generation == claim.generation && self.is_primary_unused(workload, claim);
+            if other_copy.containment_in(copy) > Containment::Unproven && !is_unused {
                 let content = other_copy.describe();
                 losses.push(format!("the copy on {other} has {content}, with writes that this one lacks"));
             }

@@ -2,6 +2,7 @@
 //!
 //! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
+use crate::equal_copies::FinalDisks;
 use crate::forks::Fork;
 use crate::phase::{BackupWait, Phase};
 use crate::report::Exit;
@@ -270,6 +271,9 @@ pub struct WorkloadState {
     pub runs: Vec<Run>,
     /// The end of every run whose last primary had a number up to this one has been processed.
     pub ended_number: u64,
+    /// What the last run has left, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub final_disks: Option<FinalDisks>,
     /// The number of automatic restarts since the workload was created.
     pub restarts: u64,
     /// The number of consecutive short runs and failed starts, which determines the back-off.
@@ -309,8 +313,13 @@ impl WorkloadState {
         self.last_number
     }
 
-    /// Requests a start without delay. A running primary shuts down first.
-    pub fn request_start(&mut self, wait: BackupWait) {
+    /// Requests a start without delay. A running primary shuts down first, and the new one waits for a backup.
+    pub fn request_start(&mut self) {
+        self.request_start_with(if self.phase.is_new() { BackupWait::Unlimited } else { BackupWait::Limited });
+    }
+
+    /// Like [`Self::request_start`], with the given wait for a backup.
+    pub fn request_start_with(&mut self, wait: BackupWait) {
         self.requested.desired = DesiredState::Running;
         self.requested.is_removal_requested = false;
         self.note = None;

@@ -8,6 +8,7 @@
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, EXTENDED_FORMAT, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
 use crate::fitness::{Defect, Fitness};
+use crate::phase::BackupWait;
 use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
 use crate::report::{CloneProgress, DiskCopy, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
@@ -30,7 +31,7 @@ pub enum State {
     Protecting,
     /// The workload runs without a backup.
     Unprotected,
-    /// The workload must not run before it has a backup, and no host is eligible for one.
+    /// The workload has never run, and waits for its first backup, but no host is eligible for one.
     Blocked,
     /// The workload is about to run.
     Starting,
@@ -407,10 +408,13 @@ impl ClusterView {
         };
         let reasons_text = format_reasons(&reasons);
         let hint = placement_hint(&reasons);
-        if workload.phase.awaits_backup() {
+        if workload.phase.backup_wait() == BackupWait::Unlimited {
             let hint = format!("{hint}; or run it without a backup: pollux unprotect {}", workload.name);
             let cause = format!("it waits for its first backup, and no host is eligible: {reasons_text}");
             return new_diagnosis(State::Blocked, cause, hint);
+        }
+        if workload.phase.awaits_backup() {
+            return new_diagnosis(State::Starting, format!("it starts without a backup: {reasons_text}"), NO_HINT);
         }
         let cause = format!("it runs on {}, and no host is eligible for a backup: {reasons_text}", primary.host);
         new_diagnosis(State::Unprotected, cause, hint)
@@ -449,6 +453,10 @@ impl ClusterView {
     /// Reports why the host that has run the workload last cannot or must not start it.
     fn diagnose_start_block(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Diagnosis> {
         let host = self.disk_host(workload);
+        if let Some(recovery) = self.start_from_equal_copy(workload, claim) {
+            let cause = format!("it cannot start on {host}, and continues from the equal copy on {}", recovery.host);
+            return Some(new_diagnosis(State::Starting, cause, NO_HINT));
+        }
         let recover = recover_hint(workload);
         let bring_back = format!("{}. Otherwise {recover}", daemon_hint(host));
         let block = self.check_start(workload, claim);
@@ -471,6 +479,10 @@ impl ClusterView {
                 format!("its takeover on {host} was interrupted, so its newest disks are on {previous}"),
                 format!("bring all hosts back. Otherwise {recover}"),
             ),
+            Err(StartBlock::CopyLost) if self.has_only_sealed_volumes(workload, claim) => {
+                let problem = self.volume_problem(workload).map(|problem| (problem.cause, problem.hint));
+                problem.unwrap_or((format!("{host} lacks its volumes, and other hosts have copies"), recover))
+            }
             Err(StartBlock::CopyLost) => (format!("its newest disks were on {host}, and are gone"), recover),
             Err(StartBlock::CopyDamaged) => (format!("the metadata of its newest disks on {host} is damaged"), recover),
             Err(StartBlock::CommitInterrupted { complete }) => {

@@ -73,6 +73,10 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
             assert_eq!(workload.home, *local_host, "the record shows every host that may get a backup");
         }
+        Step::RunWithoutBackup => {
+            assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
+            assert!(!workload.phase.awaits_backup(), "the record ends the wait first");
+        }
         Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::Stop => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
         }

@@ -21,11 +21,13 @@ extern crate alloc;
 #[macro_use]
 extern crate std;
 
+mod backup_wait;
 mod backups;
 mod copies;
 mod cpus;
 mod desired;
 mod diagnosis;
+mod equal_copies;
 mod fitness;
 mod forks;
 mod handover;
@@ -45,6 +47,7 @@ mod task;
 mod view;
 mod volumes;
 
+pub use backup_wait::MAX_BACKUP_WAIT;
 pub use backups::{BALANCE_DIFFERENCE, SLOW_RETRY_DELAY};
 pub use copies::Recovery;
 pub use desired::{
@@ -52,6 +55,7 @@ pub use desired::{
     Requested, Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, Problem, State};
+pub use equal_copies::FinalDisks;
 pub use fitness::{Defect, DiskCondition, Evidence, Fitness, HostEvidence, LinkFault};
 pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};

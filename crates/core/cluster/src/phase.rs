@@ -1,9 +1,9 @@
 //! Where a workload is between a request to start and the end of its run.
 //!
 //! ```text
-//!  Idle ──► Starting or Restarting ──► AwaitingBackup ──► Running ──► Idle
-//!                ▲           └────────────────────────────▲  │
-//!                └────── exit, failed check, `restart` ──────┘
+//!  New or Idle ──► Starting or Restarting ──► AwaitingBackup ──► Running ──► Idle
+//!                       ▲           └────────────────────────────▲  │
+//!                       └────── exit, failed check, `restart` ──────┘
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum BackupWait {
     None,
+    /// While a backup is on its way, and at most for [`crate::MAX_BACKUP_WAIT`].
+    Limited,
+    /// For a workload that has never executed.
     Unlimited,
 }
 
@@ -20,8 +23,10 @@ pub enum BackupWait {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(tag = "is", rename_all = "kebab-case")]
 pub enum Phase {
-    /// No run is recorded, and no start is pending.
+    /// The workload has never executed, and no start is pending.
     #[default]
+    New,
+    /// The last run has ended, and no start is pending.
     Idle,
     /// The reconciler has found no primary, and the host `home` must execute the start `number`. A primary that is
     /// reported meanwhile cancels the start.
@@ -34,7 +39,7 @@ pub enum Phase {
         has_backup: bool,
     },
     /// The primary exists, and does not run the workload before its first backup does.
-    AwaitingBackup,
+    AwaitingBackup { wait: BackupWait },
     Running {
         /// Whether the primary had a backup when the record was written.
         has_backup: bool,
@@ -47,7 +52,7 @@ impl Phase {
     pub fn start(self) -> Option<u64> {
         match self {
             Self::Starting { number, .. } | Self::Restarting { number, .. } => Some(number),
-            Self::Idle | Self::AwaitingBackup | Self::Running { .. } => None,
+            Self::New | Self::Idle | Self::AwaitingBackup { .. } | Self::Running { .. } => None,
         }
     }
 
@@ -67,9 +72,8 @@ impl Phase {
     #[must_use]
     pub fn backup_wait(self) -> BackupWait {
         match self {
-            Self::Starting { wait, .. } | Self::Restarting { wait, .. } => wait,
-            Self::AwaitingBackup => BackupWait::Unlimited,
-            Self::Idle | Self::Running { .. } => BackupWait::None,
+            Self::Starting { wait, .. } | Self::Restarting { wait, .. } | Self::AwaitingBackup { wait } => wait,
+            Self::New | Self::Idle | Self::Running { .. } => BackupWait::None,
         }
     }
 
@@ -98,10 +102,30 @@ impl Phase {
     #[must_use]
     pub(crate) fn without_start(self) -> Self {
         match self.start() {
-            Some(_) if self.awaits_backup() => Self::AwaitingBackup,
+            Some(_) if self.awaits_backup() => Self::AwaitingBackup { wait: self.backup_wait() },
             Some(_) => Self::Idle,
             None => self,
         }
+    }
+
+    /// Returns whether the workload has never executed.
+    pub(crate) fn is_new(self) -> bool {
+        self == Self::New || self.backup_wait() == BackupWait::Unlimited
+    }
+
+    /// Returns the phase of a workload that is stopped.
+    #[must_use]
+    pub(crate) fn stopped(self) -> Self {
+        if self.is_new() { Self::New } else { Self::Idle }
+    }
+
+    /// Returns the phase in which the pending start does not wait for a backup.
+    #[must_use]
+    pub(crate) fn without_backup_wait(mut self) -> Self {
+        if let Self::Starting { wait, .. } | Self::Restarting { wait, .. } = &mut self {
+            *wait = BackupWait::None;
+        }
+        self
     }
 
     /// Returns the phase after a run has ended.
@@ -110,7 +134,7 @@ impl Phase {
         match self {
             Self::Restarting { number, wait, .. } => Self::Restarting { number, wait, has_backup: false },
             Self::Running { .. } => Self::Idle,
-            Self::Idle | Self::Starting { .. } | Self::AwaitingBackup => self,
+            Self::New | Self::Idle | Self::Starting { .. } | Self::AwaitingBackup { .. } => self,
         }
     }
 
@@ -122,7 +146,7 @@ impl Phase {
             Self::Restarting { number, wait, .. } if number > primary_number => {
                 Self::Restarting { number, wait, has_backup }
             }
-            _ if self.awaits_backup() && !has_backup && wanted > 0 => Self::AwaitingBackup,
+            _ if self.awaits_backup() && !has_backup && wanted > 0 => Self::AwaitingBackup { wait: self.backup_wait() },
             _ => Self::Running { has_backup },
         }
     }

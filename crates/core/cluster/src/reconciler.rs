@@ -76,6 +76,8 @@ pub enum Step {
         /// Whether the backup's host has the files from which the primary's run has started.
         has_boot_files: bool,
     },
+    /// Tell the local primary to run the workload without waiting for its first backup. A clone continues.
+    RunWithoutBackup,
     /// Tell the local primary to abort its clone.
     CancelClone,
     /// Tell the local primary to release the backup at this address.
@@ -109,6 +111,8 @@ pub(crate) enum Timer {
     Running,
     Stopping,
     StartPending,
+    CopyUnusable,
+    BackupAwaited,
     BackupMissing,
     BackupPending,
     BackupFaulty,
@@ -437,6 +441,9 @@ impl Reconciler {
             updated.crashes = workload.crashes.saturating_add(1);
             updated.note = Some(note);
             return Some(update_step(updated, Some(event)));
+        }
+        if let Some(step) = self.end_backup_wait(view, workload, primary) {
+            return Some(step);
         }
         // The store would refuse every clone and every handover.
         if primary.replica.lacks_claim() {

@@ -134,6 +134,9 @@ pub struct ReplicaReport {
     pub lacks_boot_files: bool,
     /// Whether the host is copying those files from another host, and has not failed to.
     pub is_fetching: bool,
+    /// Whether the primary executes nothing until its first backup has joined.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub awaits_backup: bool,
     pub faults: Vec<ReplicaFault>,
     /// The space that the host has promised to the workload's disks, including what they have taken.
     #[serde(default)]

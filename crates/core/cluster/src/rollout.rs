@@ -8,7 +8,7 @@
 //! The rollout is part of the workload's record, so it needs no client, and continues after a failover. The rules follow
 //! Nomad's `update` block.
 
-use crate::desired::{DesiredState, Event, EventKind, WorkloadState};
+use crate::desired::{DesiredState, Event, EventKind, HostName, WorkloadState};
 use crate::diagnosis::State;
 use crate::phase::BackupWait;
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
@@ -16,12 +16,11 @@ use crate::report::{Health, ReplicaState};
 use crate::view::{ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
-#[cfg(feature = "openapi")]
 use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// How long the new version may wait for a backup while no host is eligible. It does not serve meanwhile.
+/// How long the new version may lack the backup that the previous one had, while no host is eligible.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The last change of a running workload's specification.
@@ -37,6 +36,9 @@ pub struct Rollout {
     pub reverts: bool,
     /// Whether the change has restarted the workload, so that the way back does too.
     pub has_restarted: bool,
+    /// The hosts that had a backup before the change. It fails if they are up, and no host can have a backup any more.
+    #[serde(default)]
+    pub backup_hosts: Vec<HostName>,
 }
 
 /// How far a [`Rollout`] has come.
@@ -63,10 +65,20 @@ impl WorkloadState {
     /// Starts to check a new specification. It replaces a pending rollout, and keeps that one's way back.
     pub fn start_rollout(&mut self, reverts: bool, needs_restart: bool) -> u64 {
         let has_restarted = needs_restart || self.pending_rollout().is_some_and(|earlier| earlier.has_restarted);
+        let backup_hosts = match self.pending_rollout() {
+            Some(earlier) => earlier.backup_hosts.clone(),
+            None => self
+                .backups
+                .iter()
+                .filter(|backup| backup.address.is_some())
+                .map(|backup| backup.host.clone())
+                .collect(),
+        };
         let number = self.allocate_number();
         self.recent_failures = 0;
         self.crashes = 0;
-        self.rollout = Some(Rollout { number, state: RolloutState::Pending, cause: None, reverts, has_restarted });
+        self.rollout =
+            Some(Rollout { number, state: RolloutState::Pending, cause: None, reverts, has_restarted, backup_hosts });
         number
     }
 
@@ -124,7 +136,7 @@ impl Reconciler {
             }
             Err(cause) if rollout.reverts => {
                 if rollout.has_restarted || primary.is_none() {
-                    updated.request_start(BackupWait::None);
+                    updated.request_start_with(BackupWait::None);
                     updated.note = Some(format!("its change was reverted: {cause}"));
                 }
                 let text = format!("{name} returns to its previous specification: {cause}");
@@ -150,14 +162,20 @@ impl Reconciler {
     ) -> Option<Result<(), String>> {
         let requirements = &workload.requirements;
         let diagnosis = view.diagnose(workload);
-        if diagnosis.state != State::Blocked {
+        // The loss of a backup's host says nothing about the new version.
+        let mut earlier_hosts = workload.rollout.iter().flat_map(|rollout| &rollout.backup_hosts);
+        let lacks_backup = requirements.backups > 0
+            && primary.backups.is_empty()
+            && earlier_hosts.any(|host| host != primary.host && view.can_start_on(host) && !view.is_draining(host));
+        let is_refused = lacks_backup && !view.is_backup_expected(workload, primary);
+        if diagnosis.state != State::Blocked && !is_refused {
             self.stop_timer(workload, Timer::Blocked);
         } else if self.elapsed(workload, Timer::Blocked, number) > BLOCKED_TIMEOUT {
             return Some(Err(diagnosis.cause));
         }
         let problem = match &primary.replica.health {
             Some(Health::Unhealthy(cause)) => return Some(Err(format!("its health check has failed: {cause}"))),
-            _ if workload.phase.awaits_backup() => Some("it has no backup"),
+            _ if workload.phase.awaits_backup() || lacks_backup => Some("it has no backup"),
             Some(Health::NotReady(cause)) => Some(&**cause),
             Some(Health::Starting) => Some("its health check has not passed"),
             Some(Health::Healthy) | None => None,

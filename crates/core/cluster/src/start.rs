@@ -8,6 +8,7 @@
 
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, Event, EventKind, MAX_RUNS, RestartPolicy, Run, WorkloadState};
+use crate::equal_copies::FinalDisks;
 use crate::phase::Phase;
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
 use crate::report::{ExitReason, ReplicaReport, ReplicaState};
@@ -69,7 +70,15 @@ impl Reconciler {
         {
             return Some(step);
         }
-        let can_move = !workload.requirements.has_data && !view.is_alive(view.disk_host(workload));
+        if let Some(recovery) = view.start_from_equal_copy(workload, claim) {
+            // A host that works may be about to report its copy.
+            let is_settled = !view.can_start_on(view.disk_host(workload))
+                || self.elapsed(workload, Timer::CopyUnusable, claim.generation) > REPORT_DELAY;
+            let is_due = is_settled && self.connected_for() > REPORT_DELAY;
+            return (is_due && recovery.host == self.local_host).then_some(Step::Recover(recovery));
+        }
+        self.stop_timer(workload, Timer::CopyUnusable);
+        let can_move = !workload.requirements.has_data && view.automatic_recovery(workload, claim).is_some();
         if can_move || block.as_ref().is_some_and(StartBlock::allows_automatic_recovery) {
             let recovery =
                 if self.connected_for() > REPORT_DELAY { view.automatic_recovery(workload, claim) } else { None };
@@ -99,6 +108,10 @@ impl Reconciler {
             let is_due = self.elapsed(workload, Timer::StartPending, start) >= restart_delay(workload);
             if !is_due {
                 return None;
+            }
+            if workload.phase.awaits_backup() && workload.requirements.backups == 0 {
+                let phase = workload.phase.without_backup_wait();
+                return Some(update_step(WorkloadState { phase, ..workload.clone() }, None));
             }
             return self
                 .exchange_volumes(view, workload, claim)
@@ -143,6 +156,7 @@ impl Reconciler {
             WorkloadState { home: self.local_host.clone(), phase: workload.phase.after_run(), ..workload.clone() };
         updated.ended_number = claim.number;
         updated.last_number = workload.last_number.max(claim.number);
+        updated.final_disks = local.copy.as_ref().and_then(|copy| FinalDisks::of(copy, claim.generation));
         updated.backups.clear();
         updated.runs.push(Run { number: claim.number, host: self.local_host.clone(), exit, cause: cause.clone() });
         updated.runs.drain(..updated.runs.len().saturating_sub(MAX_RUNS));
@@ -181,7 +195,7 @@ impl Reconciler {
         if workload.task.is_some() {
             return Some(self.fail_task_step(workload, "the workload was stopped".into()));
         }
-        let mut updated = WorkloadState { phase: Phase::Idle, ..workload.clone() };
+        let mut updated = WorkloadState { phase: workload.phase.stopped(), ..workload.clone() };
         updated.backups.clear();
         (updated != *workload).then(|| update_step(updated, None))
     }

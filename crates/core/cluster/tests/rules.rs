@@ -10,6 +10,8 @@ mod lifecycle;
 mod maintenance;
 #[path = "rules/placement.rs"]
 mod placement;
+#[path = "rules/starts.rs"]
+mod starts;
 #[path = "rules/volumes.rs"]
 mod volumes;
 mod world;

@@ -277,7 +277,7 @@ impl Simulation {
                 cluster.change(workload, |record| record.requirements.restart = policies[choice as usize % 3]);
             }
             3 => cluster.change(workload, WorkloadState::request_stop),
-            4 | 5 => cluster.change(workload, |workload| workload.request_start(BackupWait::Unlimited)),
+            4 | 5 => cluster.change(workload, WorkloadState::request_start),
             6 => _ = cluster.recover(workload, name, choice.is_multiple_of(2)),
             _ => {
                 let kind = match choice % 5 {
@@ -327,14 +327,14 @@ impl Simulation {
             });
             cluster.run_for(8);
             if cluster.workload(name).requested.desired != DesiredState::Running {
-                cluster.change(name, |workload| workload.request_start(BackupWait::Unlimited));
+                cluster.change(name, WorkloadState::request_start);
             }
             if wait_until_protected(cluster, name, Duration::from_secs(80)) {
                 continue;
             }
             assert!(self.is_destructive, "{name} needs an operator: {}", cluster.describe());
             // Follow the hints: restart it, and otherwise continue from the newest copy.
-            cluster.change(name, |workload| workload.request_start(BackupWait::Unlimited));
+            cluster.change(name, WorkloadState::request_start);
             wait_until_protected(cluster, name, Duration::from_secs(40));
             let newest = cluster.store.view.newest_copy(cluster.workload(name)).map(|(host, _)| host.clone());
             let Some(newest) = newest else { return };

@@ -154,6 +154,7 @@ impl RequestHandler {
                 self.join.cancelled.store(true, Ordering::Release);
                 Ok(())
             }
+            ReplicaRequest::RunWithoutBackup => self.run_without_backup(),
             ReplicaRequest::Unprotect => self.unprotect(),
             ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
             ReplicaRequest::SetHostFitness { fitness } => {
@@ -410,21 +411,26 @@ impl RequestHandler {
         self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
     }
 
+    fn run_without_backup(&self) -> Result<(), Error> {
+        self.require_running("run")?;
+        let mut status = self.status.lock();
+        if status.protection != ProtectionState::AwaitingBackup {
+            return Ok(());
+        }
+        status.protection = ProtectionState::Unprotected;
+        drop(status);
+        self.send(Event::AwaitBackup(false))
+    }
+
     fn unprotect(&self) -> Result<(), Error> {
         self.require_running("unprotect")?;
-        let mut status = self.status.lock();
+        let status = self.status.lock();
         if status.join.as_ref().is_some_and(|join| !join.for_snapshot) {
             self.join.cancelled.store(true, Ordering::Release);
         }
         let role = status.role;
-        let was_waiting = status.protection == ProtectionState::AwaitingBackup;
-        if was_waiting {
-            status.protection = ProtectionState::Unprotected;
-        }
         drop(status);
-        if was_waiting {
-            self.send(Event::AwaitBackup(false))?;
-        }
+        self.run_without_backup()?;
         if role != Role::Primary {
             return Ok(());
         }

@@ -119,9 +119,7 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
     run("volume ls @vm:/data/n");
 
     cluster.signal(1, Signal::KILL);
-    for args in ["volume ls @vm", "volume create -y @vm:/data --size 16M"] {
-        assert!(fail(args).message.contains("host2"));
-    }
+    eventually("the equal copy is read", || cluster.run(0, &["volume", "ls", "@vm:/data/n"]).ok());
     cluster.restart(1);
     eventually("the host is up", || cluster.run(0, &["volume", "verify", "@vm"]).ok());
     // The new image is shorter than the one that the workload was created with.

@@ -245,6 +245,7 @@ impl ReplicaProcess {
                 let report = ReplicaReport {
                     address: status.listen.clone(),
                     runner: status.runner.clone(),
+                    awaits_backup: status.protection == pollux_api::ProtectionState::AwaitingBackup,
                     faults: faults_of(&status),
                     store_error: store_error(&status),
                     damaged_file: status.devices.damaged_files.first().cloned(),

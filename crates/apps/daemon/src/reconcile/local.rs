@@ -10,7 +10,7 @@ use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable, volume_file};
 use crate::store::replica_id::ReplicaId;
-use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
+use pollux_api::{Error, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
 use pollux_cluster::{ClusterView, DesiredState, HostName, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_types::Generation;
 use pollux_vmm::error_line;
@@ -364,14 +364,14 @@ impl<S: Store> Daemon<S> {
             {
                 local.reported_space = Some((current.number, limits));
             }
-            let request = match status.protection {
-                _ if !status.role.is_primary() => continue,
-                ProtectionState::AwaitingBackup if state.requirements.backups == 0 => ReplicaRequest::Unprotect,
-                _ if local.applied != Some(current) => {
-                    ReplicaRequest::SetStopPolicy { signal: spec.stop_signal, timeout: spec.stop_timeout }
-                }
-                _ if status.strategy != strategy => ReplicaRequest::SetStrategy { strategy },
-                _ => continue,
+            let request = if !status.role.is_primary() {
+                continue;
+            } else if local.applied != Some(current) {
+                ReplicaRequest::SetStopPolicy { signal: spec.stop_signal, timeout: spec.stop_timeout }
+            } else if status.strategy != strategy {
+                ReplicaRequest::SetStrategy { strategy }
+            } else {
+                continue;
             };
             match self.dir.replica(name).call(request.clone()) {
                 Ok(()) if matches!(request, ReplicaRequest::SetStopPolicy { .. }) => local.applied = Some(current),

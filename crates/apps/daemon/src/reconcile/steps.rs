@@ -113,6 +113,7 @@ impl<S: Store> Daemon<S> {
                     self.reconciler.record_failure(name, &backup.host, error.message);
                 }
             }
+            Step::RunWithoutBackup => call(&process, ReplicaRequest::RunWithoutBackup)?,
             Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
@@ -284,7 +285,7 @@ impl<S: Store> Daemon<S> {
             .filter(is_unusual)
             .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
             .collect();
-        let await_backup = state.phase.awaits_backup() && state.requirements.backups > 0;
+        let await_backup = state.phase.awaits_backup();
         let role = LaunchRole::Primary { await_backup, listen: Some(self.replica_address(record, number)) };
         self.launch(record, spec, number, role, allowed)
     }

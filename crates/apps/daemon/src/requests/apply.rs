@@ -14,7 +14,7 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::spec::{DiskMode, Machine, Volume};
 use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
-use pollux_cluster::{BackupWait, ClusterView, DesiredState, Event, EventKind};
+use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
 use pollux_vmm::ErrorExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -308,8 +308,7 @@ impl<S: Store> Handler<S> {
                 return Ok(Goal::Configured);
             }
             if needs_restart {
-                // The restart must not wait for a host that the running workload did not need.
-                state.request_start(if state.phase.has_backup() { BackupWait::Unlimited } else { BackupWait::None });
+                state.request_start();
             }
             if !may_fail && pending.is_none() {
                 state.rollout = None;

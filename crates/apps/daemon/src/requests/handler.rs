@@ -19,8 +19,8 @@ use crate::store::volumes;
 use pollux_api::spec::{Console, Machine, Strategy};
 use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
-    BackupWait, ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested,
-    StoreStatus, TaskKind, WorkloadState,
+    ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested, StoreStatus,
+    TaskKind, WorkloadState,
 };
 use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -153,9 +153,7 @@ impl<S: Store> Handler<S> {
             // A start also ends the back-off of a pending restart.
             let is_delayed = !is_running && state.phase.start().is_some() && state.recent_failures > 0;
             if is_restart || was_stopped || is_delayed {
-                // A restart must not wait for a host that the running workload did not need.
-                let waits = !is_running || state.phase.has_backup();
-                state.request_start(if waits { BackupWait::Unlimited } else { BackupWait::None });
+                state.request_start();
             }
             if let IfRunning::Restart { stop_timeout } = if_running {
                 state.requested.stop_timeout_ms = stop_timeout.map(|timeout| timeout.0.as_millis() as u64);
@@ -163,7 +161,7 @@ impl<S: Store> Handler<S> {
             Ok(was_stopped)
         })?;
         let action = if is_restart { "restart" } else { "start" };
-        Ok(self.jobs.submit(action, name, Goal::Running, was_stopped.then_some(Undo::Start)))
+        Ok(self.jobs.submit(action, name, Goal::Started, was_stopped.then_some(Undo::Start)))
     }
 
     pub(crate) fn stop(&mut self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {

@@ -94,6 +94,14 @@ impl Tracker {
         Err(self.error(&self.job.progress).hint(hint))
     }
 
+    /// Like [`Self::check_progress`], for a start. That has succeeded if the workload serves, although no backup follows.
+    fn check_start(&mut self, info: &WorkloadInfo, elapsed: Duration) -> Result<bool, Error> {
+        match self.check_progress(info, elapsed) {
+            Err(_) if info.diagnosis.state == State::Unprotected => Ok(true),
+            result => result,
+        }
+    }
+
     /// Returns whether rollout `number` has succeeded. After a revert, fails once the previous version runs.
     fn check_rollout(&mut self, info: &WorkloadInfo, number: u64, elapsed: Duration) -> Result<bool, Error> {
         let Some(rollout) = info.rollout.as_ref().filter(|rollout| rollout.number == number) else {
@@ -103,7 +111,7 @@ impl Tracker {
         let logs_hint = format!("`pollux logs --previous {}` shows the output of its last run", info.name);
         match rollout.state {
             RolloutState::Succeeded if info.has_requested_backups() => Ok(true),
-            RolloutState::Succeeded => self.check_progress(info, elapsed),
+            RolloutState::Succeeded => self.check_start(info, elapsed),
             // The cluster decides nothing while the workload's host is down, or waits for the new files.
             RolloutState::Pending if matches!(info.diagnosis.state, State::Down | State::Restarting) => {
                 self.first_restarts.clear();
@@ -200,6 +208,8 @@ impl Tracker {
         let is_reached = match self.goal {
             _ if info.is_stale => false,
             Goal::Running | Goal::Drained(_) => info.has_requested_backups(),
+            Goal::Started if info.has_requested_backups() => true,
+            Goal::Started => return self.check_start(&info, elapsed),
             Goal::Changed(number) => return self.check_rollout(&info, number, elapsed),
             Goal::Configured => {
                 let strategy = info.spec.protection.strategy().with_defaults();

@@ -17,7 +17,9 @@ const MAX_ENDED_JOBS: usize = 500;
 pub(crate) enum Goal {
     /// The workload runs with its backups.
     Running,
-    /// The same, with its strategy; or it is not meant to run.
+    /// The same; or it runs, and no host has become eligible for a backup.
+    Started,
+    /// The workload runs with its backups and its strategy; or it is not meant to run.
     Configured,
     /// The rollout with this number has succeeded, and the workload runs with its backups.
     Changed(u64),

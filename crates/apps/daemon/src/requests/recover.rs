@@ -95,7 +95,7 @@ impl<S: Store> Handler<S> {
         self.change_state(name, &snapshot, |state| {
             // The workload may need its only host urgently.
             state.home = from.clone();
-            state.request_start(BackupWait::None);
+            state.request_start_with(BackupWait::None);
             Ok(())
         })
     }

@@ -8,6 +8,7 @@ use crate::host::space::{GrowingFile, HostSpace, SpaceRequest};
 use crate::requests::forward::{self, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::store::records::{self, Store, WorkloadRecord};
+use crate::store::recovery;
 use pollux_api::{
     ChunkReader, ChunkWriter, Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file,
     send_file, wire,
@@ -22,9 +23,13 @@ use std::io::{self, BufReader};
 use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// How much space an import reserves at a time. Each reservation reads all records.
 const ARCHIVE_PART_BYTES: u64 = 32 << 20;
+/// How long the records may take to show a change, and how often that is checked.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error of the API, of a volume or of the host. [`Error::from_chain`] keeps its code and its hint.
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
@@ -117,8 +122,49 @@ impl<S: Store> Handler<S> {
         Ok(self.dir.replica(&record.state.name).directory().join(&history.dir).join(&self.config.name.0))
     }
 
+    /// Makes an equal copy that of the next start, if the workload is stopped and its last host cannot serve its own.
+    fn leave_lost_host(&mut self, name: &str) -> Result<(), Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let state = &find_record(&snapshot, name)?.state;
+        if state.requested.desired != DesiredState::Stopped
+            || snapshot.view.can_start_on(snapshot.view.disk_host(state))
+        {
+            return Ok(());
+        }
+        let claim = self.current_claim(state)?;
+        let Some(plan) = snapshot.view.equal_copy_recovery(state, &claim) else { return Ok(()) };
+        recovery::execute(&mut self.store, &self.key, state, &claim, &plan)?;
+        self.shared.notify_store_changed();
+        let started = Instant::now();
+        while self.shared.wait_fresh()?.view.disk_host(state) != &plan.host && started.elapsed() < RECORD_TIMEOUT {
+            std::thread::sleep(RECORD_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Waits until the store has the content of `image`, the volume in `slot`. Until then, the loss of this host would let
+    /// the workload continue from a copy without the change.
+    fn wait_until_recorded(&mut self, name: &str, slot: u8, image: &Path) -> Result<()> {
+        let commit = Volume::open(image)?.commit_number();
+        let started = Instant::now();
+        loop {
+            let snapshot = self.shared.wait_fresh()?;
+            let attachment = find_record(&snapshot, name)?.state.attached.get(usize::from(slot));
+            let volume = attachment.and_then(|attachment| snapshot.view.volumes.get(&attachment.name));
+            if volume.is_some_and(|volume| volume.content.version.commit >= commit) {
+                return Ok(());
+            }
+            if started.elapsed() > RECORD_TIMEOUT {
+                let message = format!("cannot record the change of a volume of {name}: only this host knows it");
+                return Err(Error::new(ErrorCode::StateNotReached, message).hint("run the command again").into());
+            }
+            std::thread::sleep(RECORD_POLL_INTERVAL);
+        }
+    }
+
     /// Returns the host whose disks the next start would use.
     fn locate_volumes(&mut self, name: &str, is_write: bool) -> Result<(HostName, WorkloadRecord), Error> {
+        self.leave_lost_host(name)?;
         let snapshot = self.wait_for_volumes(name)?;
         let record = records::get_known(&mut self.store, &self.key, name)?;
         let claim = self.current_claim(&record.state)?;
@@ -215,10 +261,12 @@ impl<S: Store> Handler<S> {
             let (image, min_bytes) = self.local_volume(name, slot, true)?;
             // The reconciler must not seal or repair an image that is half changed.
             let _copies = locks.volume_copies();
-            change(&image, min_bytes).map(|()| Response::Ok)
+            change(&image, min_bytes).map(|()| image)
         })?;
         self.shared.notify_replica_changed(&workload);
-        result.ok_or_else(|| has_started(name))?
+        let image = result.ok_or_else(|| has_started(name))??;
+        self.wait_until_recorded(name, slot, &image)?;
+        Ok(Response::Ok)
     }
 }
 

@@ -38,6 +38,10 @@ pub(crate) fn execute(
         return Err(recover_error(name, format!("a host reports generation {generation}, which cannot be right")));
     }
     records::modify_workload(store, key, name, |record| {
+        // The plan may rely on a primary that still waits for its first backup.
+        if record.state.phase != workload.phase || record.state.backups != workload.backups {
+            return Err(changed());
+        }
         recovery.apply(&mut record.state);
         Ok(())
     })?;

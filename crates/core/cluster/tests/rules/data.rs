@@ -163,12 +163,15 @@ fn lost_or_older_disk_is_not_replaced_silently() {
     for is_lost in [true, false] {
         let mut cluster = protected_cluster();
         let old_disk = cluster.directory_mut("a", "vm").disk.clone();
-        cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
+        cluster.change("vm", WorkloadState::request_start);
         cluster.run_for(10);
         cluster.change("vm", WorkloadState::request_stop);
         cluster.run_for(5);
+        // The other copy lacks the last write, so that it is not proved to lose nothing.
+        cluster.lose_writes("b", "vm", 1);
+        cluster.start_host("b");
         cluster.directory_mut("a", "vm").disk = if is_lost { None } else { old_disk };
-        cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
+        cluster.change("vm", WorkloadState::request_start);
         assert_down(&mut cluster, "are gone");
         assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));
         assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
@@ -223,12 +226,12 @@ fn only_copy_from_an_earlier_run_is_not_used() {
     cluster.workload_mut("vm").requirements.backups = 0;
     cluster.run_for(5);
     let earlier = cluster.directory_mut("a", "vm").clone();
-    cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
+    cluster.change("vm", WorkloadState::request_start);
     cluster.run_for(10);
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
     *cluster.directory_mut("a", "vm") = earlier;
-    cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
+    cluster.change("vm", WorkloadState::request_start);
     assert_down(&mut cluster, "are gone");
 }
 
@@ -266,7 +269,7 @@ fn ordinary_failovers_and_restarts_set_nothing_aside() {
         match round % 3 {
             0 => cluster.kill_host(&primary.0),
             1 => cluster.interrupt_commit("vm", &primary.0),
-            _ => cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited)),
+            _ => cluster.change("vm", WorkloadState::request_start),
         }
         cluster.run_for(4);
         start_all(&mut cluster);

@@ -85,7 +85,7 @@ fn restart_waits_for_new_boot_files_also_across_a_failover() {
     for name in ["a", "b", "c"].iter() {
         cluster.directory_mut(name, "vm").lacks_boot_files = true;
     }
-    cluster.change("vm", |workload| workload.request_start(BackupWait::Unlimited));
+    cluster.change("vm", WorkloadState::request_start);
     cluster.kill_host("b");
     assert!(converges_to(&mut cluster, "a", "c"));
     cluster.kill_host("a");

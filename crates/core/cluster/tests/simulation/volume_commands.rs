@@ -88,13 +88,14 @@ impl Simulation {
             1 | 2 if self.is_destructive => _ = cluster.replace_host(name),
             3..=6 if !exists(cluster) => cluster.import_volume(NAME, name),
             _ if !exists(cluster) => cluster.run_with_volume(NAME, name),
+            10 | 11 => cluster.leave_lost_host(NAME),
             // `apply` takes the volume away. The next start gives it back.
             3..=6 => cluster.change(NAME, |record| {
                 record.request_stop();
                 record.requested.is_removal_requested = false;
                 record.requirements.volumes.clear();
             }),
-            7..=9 => cluster.change(NAME, |workload| workload.request_start(BackupWait::Unlimited)),
+            7..=9 => cluster.change(NAME, WorkloadState::request_start),
             _ => {
                 stop(cluster);
                 if exists(cluster) && cluster.accepts_writes() {
@@ -151,7 +152,7 @@ impl Simulation {
             cluster.change(NAME, |record| {
                 record.requirements.backups = 1;
                 record.requirements.restart = RestartPolicy::Always;
-                record.request_start(BackupWait::Unlimited);
+                record.request_start();
             });
             cluster.run_for(1);
             if wait_until_protected(cluster, NAME, Duration::from_secs(40)) {

@@ -238,6 +238,7 @@ impl SimCluster {
             copy: directory.disk.as_ref().map(to_copy),
             lacks_boot_files: directory.lacks_boot_files,
             is_fetching: directory.is_fetching,
+            awaits_backup: process.is_some_and(|process| process.awaits_backup),
             faults: [network_fault, store_fault, disk_fault, claim_fault].into_iter().flatten().collect(),
             health: process.filter(|process| process.is_unhealthy).map(|_| Health::Unhealthy("timed out".into())),
             failures: sim_host
@@ -441,6 +442,7 @@ impl SimCluster {
                 self.write_report(name, true);
                 self.start_clone(name, workload, host_of(&address));
             }
+            Step::RunWithoutBackup => self.process_mut(name, workload).awaits_backup = false,
             Step::CancelClone => self.process_mut(name, workload).clone = None,
             Step::RemoveBackup(address) => self.release_backups(name, workload, &[host_of(&address)]),
             Step::Unprotect => {
@@ -521,10 +523,18 @@ impl SimCluster {
         assert!(latest.is_none_or(Claim::is_tombstone), "{workload} starts although its claim is held");
         let (generation, primary_holder) =
             latest.map(|claim| (claim.generation.0, claim.holder.clone())).unwrap_or_default();
+        let awaits_backup = self.store.view.workloads[workload].phase.awaits_backup();
         if self.spawn(
             name,
             workload,
-            Process { generation, primary_holder, data, is_start: true, ..Process::new(number, Role::Claiming) },
+            Process {
+                generation,
+                primary_holder,
+                data,
+                is_start: true,
+                awaits_backup,
+                ..Process::new(number, Role::Claiming)
+            },
         ) {
             self.assert_may_start(name, workload, data);
             self.claim(name, workload);

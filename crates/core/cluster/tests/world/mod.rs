@@ -229,7 +229,7 @@ impl SimCluster {
     pub fn create_workload(&mut self, name: &str, home: &str) {
         let workload = workload_name(name);
         self.store.view.workloads.insert(workload.clone(), new_workload(name, home));
-        self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
+        self.change(name, WorkloadState::request_start);
         let directory = Directory { disk: Some(Default::default()), ..Directory::default() };
         self.host_mut(home).directories.insert(workload.clone(), directory);
         self.histories.insert(workload, History::default());
@@ -300,7 +300,7 @@ impl SimCluster {
             self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
         }
         self.execute_recovery(&workload, &recovery);
-        self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
+        self.change(name, |workload| workload.request_start_with(BackupWait::None));
         true
     }
 

@@ -47,6 +47,7 @@ pub struct Process {
     pub branch: BranchId,
     /// Whether it has started the workload from its disk, instead of joining as a backup.
     pub is_start: bool,
+    pub awaits_backup: bool,
     pub backups: Vec<HostName>,
     /// The target of the clone.
     pub clone: Option<HostName>,
@@ -66,6 +67,7 @@ impl Process {
             data: Default::default(),
             branch: Default::default(),
             is_start: false,
+            awaits_backup: false,
             backups: Default::default(),
             clone: Default::default(),
             replays_until: 0,
@@ -206,7 +208,7 @@ impl SimCluster {
             Some(to) if has_bad_link => _ = self.hand_over(host, workload, &to),
             None if is_shutting_down => self.exit_guest(host, workload, 0, ExitReason::HostShutdown),
             None if has_write_failed => self.exit_guest(host, workload, 1, ExitReason::Guest),
-            _ if is_blocked => {}
+            _ if is_blocked || self.hosts[host].processes[workload].awaits_backup => {}
             _ => self.write(host, workload, &survivors),
         }
     }
@@ -412,6 +414,7 @@ impl SimCluster {
         }
         let primary = self.process_mut(primary_host, workload);
         primary.clone = None;
+        primary.awaits_backup = false;
         primary.backups.push(host.clone());
         assert!(primary.backups.len() <= 3, "{workload} has more backups than a primary supports");
         let Process { generation, primary_holder, data, .. } = primary.clone();
@@ -433,6 +436,10 @@ impl SimCluster {
         for backup in
             process.backups.iter().filter(|peer| self.peer(host, peer, workload).is_some()).collect::<Vec<_>>()
         {
+            // A backup replays its whole log before it exits.
+            if matches!(self.process(backup, workload), Some(Process { role: Role::Backup { .. }, .. })) {
+                self.label(backup, workload);
+            }
             self.kill_process(backup, workload);
         }
         self.kill_process(host, workload);

@@ -343,7 +343,20 @@ impl SimCluster {
             self.create_volume(name);
             self.store.view.workloads.insert(workload, record);
             self.update_reports(&[]);
-            self.change(name, |workload| workload.request_start(BackupWait::Unlimited));
+            self.change(name, WorkloadState::request_start);
+        }
+    }
+
+    /// Does what each command on a volume of the stopped workload `name` does first.
+    pub fn leave_lost_host(&mut self, name: &str) {
+        self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
+        let view = &self.store.view;
+        let record = self.workload(name);
+        if record.requested.desired == DesiredState::Stopped
+            && !view.can_start_on(view.disk_host(record))
+            && let Some(recovery) = view.equal_copy_recovery(record, &self.claim_state(&record.name))
+        {
+            self.execute_recovery(&workload_name(name), &recovery);
         }
     }
 
