@@ -174,6 +174,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("demo", "run the demo", &["demo", "demo --dashboard", "demo --vm --failovers 2"]),
     ("completion", "print the script", &["completion bash"]),
     ("manual", "write the manual pages", &["manual man1"]),
+    ("history-writer", "write the history", &["history-writer"]),
     ("replica", "run the replica", &["replica launch.json"]),
 ];
 

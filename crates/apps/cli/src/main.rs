@@ -172,6 +172,9 @@ enum Command {
     /// Write the manual pages into a directory
     #[command(hide = true)]
     Manual { directory: std::path::PathBuf },
+    /// Write a part of a history; a replica starts this command
+    #[command(hide = true)]
+    HistoryWriter,
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
     Replica {
@@ -215,7 +218,7 @@ impl Command {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
             Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
-            Self::Serve(_) | Self::Replica { .. } => logs::Style::Service,
+            Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter => logs::Style::Service,
             _ => logs::Style::Client,
         }
     }
@@ -225,6 +228,7 @@ impl Command {
         use commands::serve::ServeCommand;
         match self {
             Self::Replica { .. } => c"pollux-replica",
+            Self::HistoryWriter => c"pollux-history",
             Self::Serve(ServeCommand::Daemon { detach: false, stop: false, shutdown: false, .. }) => c"pollux-daemon",
             Self::Serve(ServeCommand::Gateway) => c"pollux-gateway",
             Self::Serve(ServeCommand::Pod { .. }) => c"pollux-pod",
@@ -242,11 +246,12 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     let global = &global;
     // A replica takes the host's directory from its launch file.
-    if !matches!(command, Command::Replica { .. }) {
+    if !matches!(command, Command::Replica { .. } | Command::HistoryWriter) {
         pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
     }
     match command {
         Command::Run(args) => return run::run(*args, global),
+        Command::HistoryWriter => Ok(pollux_vmm::history::writer_process::run()?),
         Command::Replica { file, cgroup } => return replica::run(&file, cgroup.as_deref()),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {

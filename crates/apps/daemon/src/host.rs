@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod disk_probe;
 pub(crate) mod facts;
 pub(crate) mod files;
+pub(crate) mod histories;
 pub(crate) mod images;
 pub(crate) mod link_quality;
 pub(crate) mod liveness;

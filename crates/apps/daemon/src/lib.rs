@@ -137,6 +137,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     let tracker = handler.clone();
     std::thread::Builder::new().name("jobs".into()).spawn(move || tracker.track_jobs(&submitted))?;
     peers::serve(peers, handler)?;
+    host::histories::spawn(dir.clone(), shared.space.clone())?;
     watch::watch_store(store.clone(), config.name.clone(), shared.clone())?;
     let heartbeats = Heartbeats::start(config.name.clone(), dir.clone(), shared.clone())?;
     let network = network::Network::start(config.clone(), dir.clone())?;

@@ -106,6 +106,10 @@ pub enum ReplicaRequest {
     SetSpaceLimits {
         limits: crate::SpaceLimits,
     },
+    /// Makes the history leave this much more space free on its disk.
+    SetHistoryReserve {
+        bytes: u64,
+    },
     /// Starts or stops one of several containers. It returns at once; [`ReplicaStatus::containers`] shows the result.
     Container {
         name: String,

@@ -527,6 +527,15 @@ pub struct HistoryStatus {
     /// When this replica began to run as the primary without recording, in milliseconds since 1970. A later snapshot
     /// clears it.
     pub gap_ms: Option<u64>,
+    /// Why the recordings cannot be written.
+    #[serde(default)]
+    pub error: Option<String>,
+    /// The oldest data was removed before the size limit, to keep the disk from filling.
+    #[serde(default)]
+    pub is_short_of_space: bool,
+    /// The free space on the history's disk that the host has promised to volumes and disks, in bytes.
+    #[serde(default)]
+    pub reserved_bytes: u64,
     /// Why the last scheduled snapshot has failed.
     pub snapshot_error: Option<String>,
     /// The size limit has removed recordings that follow the last scheduled snapshot.

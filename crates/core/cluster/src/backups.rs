@@ -184,11 +184,6 @@ impl Reconciler {
         self.avoid_host(workload, host, RETRY_DELAY, cause);
     }
 
-    /// Records that the primary is busy with a snapshot, so that [`Step::AddBackup`] has had no effect and is returned again.
-    pub fn postpone_clone(&mut self, workload: &WorkloadState) {
-        self.stop_timer(workload, Timer::CloneRequested);
-    }
-
     pub(crate) fn avoid_faulty_host(&mut self, workload: &WorkloadState, host: &HostName, cause: String) {
         self.avoid_host(&workload.name, host, FAULT_RETRY_DELAY, cause);
     }

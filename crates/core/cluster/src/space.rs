@@ -170,7 +170,7 @@ impl Budget {
                 faults.push(HostFault::new(
                     Some(name.clone()),
                     "the disk has less free space than is promised to volumes and disks".into(),
-                    format!("free some space on {host}: histories, old copies (`pollux volume ls`) or other files"),
+                    format!("free some space on {host}: old copies (`pollux volume ls`) or other files"),
                 ));
             }
         }

@@ -46,6 +46,8 @@ const MAX_FINDINGS: usize = 32;
 /// How long the guest's thread may take to carry out a pause, and how often that is checked.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the copy for a snapshot may take to end after it was cancelled.
+const PREEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a watch compares the status, and how often it shows that this process still responds.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After a change, the next one often follows soon, so a watch compares more often for this long.
@@ -125,6 +127,10 @@ impl RequestHandler {
             ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
             ReplicaRequest::SetStopPolicy { signal, timeout } => {
                 self.status.set_spec(&Spec { stop_signal: signal, stop_timeout: timeout, ..self.status.spec() });
+                Ok(())
+            }
+            ReplicaRequest::SetHistoryReserve { bytes } => {
+                self.status.lock().history.reserved_bytes = bytes;
                 Ok(())
             }
             ReplicaRequest::SetSpaceLimits { limits } => {
@@ -397,6 +403,17 @@ impl RequestHandler {
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {
         self.require_running(verb)?;
         let mut status = self.status.lock();
+        // A new backup preempts a snapshot, whose receiver may be slow or hung.
+        let started = Instant::now();
+        while request.snapshot_secret.is_none()
+            && status.join.as_ref().is_some_and(|join| join.for_snapshot)
+            && started.elapsed() < PREEMPT_TIMEOUT
+        {
+            self.join.cancelled.store(true, Ordering::Release);
+            drop(status);
+            std::thread::sleep(POLL_INTERVAL);
+            status = self.status.lock();
+        }
         if let Some(other) = status.join.as_ref().map(|join| join.backup.clone()) {
             drop(status);
             return Err(self.error(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));

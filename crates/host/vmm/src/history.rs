@@ -13,18 +13,21 @@
 //! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
 //! - The machine has a single copy-on-write snapshot. New backups and inspection sessions have priority for it.
 //!
-//! [`crate::host_io::recorder`] writes the files, and `pollux-replay` replays them.
+//! [`crate::host_io::recorder`] encodes the records, a [`writer_process`] writes them within their [`space`], and
+//! `pollux-replay` replays them.
 
 pub mod recording;
+mod recording_file;
 pub mod restore;
 mod retention;
 pub(crate) mod schedule;
 pub mod snapshot;
+pub mod space;
+pub mod writer_process;
 
 use crate::host_io::SystemIo;
 use crate::host_io::recorder::Recorder;
 use crate::memory;
-use anyhow::Context;
 use pollux_api::Spec;
 use pollux_api::spec::History;
 use pollux_codec::logfile;
@@ -32,6 +35,8 @@ use pollux_io::clock;
 use pollux_machine::CowSnapshot;
 use pollux_replica::{HostTime, Replicator};
 use pollux_types::{Icount, Lsn, Record, RecordBody};
+use recording_file::{Progress, RecordingJob, Report};
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -49,6 +54,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum duration of a snapshot, which retains copies of guest pages until it ends.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the reports of the writer processes are read.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How soon a recording that has failed is followed by another.
 const GAP_RETRY: Duration = Duration::from_secs(10);
 /// How long an exiting workload waits for the last recording to be written.
@@ -58,7 +65,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const SUFFIX: &str = ".rec";
 
 /// A history directory and its size limit.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct HistoryDir {
     directory: PathBuf,
     workload: String,
@@ -84,6 +91,14 @@ pub(crate) struct HistoryWriter {
     aborted_writer: Option<std::thread::JoinHandle<std::io::Result<()>>>,
     /// The threads that may still write the end of an earlier recording.
     earlier_writers: Vec<JoinHandle<io::Result<()>>>,
+    /// The writers of the current recording, and of the last attempt to start another.
+    current_progress: Option<Progress>,
+    next_progress: Option<Progress>,
+    next_progress_check: HostTime,
+    /// The space that the disk leaves to the history, at the last report of a writer.
+    allowed_bytes: u64,
+    /// Whether the newest writer has failed, or waits for its disk.
+    has_error: bool,
     /// Whether a recording was complete, and whether inputs were lost, at the last poll. `None` before the first attempt.
     reported: Option<(bool, bool)>,
 }
@@ -99,13 +114,10 @@ enum Stage {
 }
 
 impl HistoryWriter {
-    /// Creates the history directory that `spec` names, and checks that it is writable. Returns `None` if
-    /// `spec` has no history.
-    pub(crate) fn open(spec: &Spec) -> anyhow::Result<Option<Self>> {
-        let Some(History { dir, keep, interval, .. }) = &spec.history else { return Ok(None) };
-        let writable = std::fs::create_dir_all(dir).and_then(|()| tempfile::tempfile_in(dir));
-        writable.with_context(|| format!("cannot write to the history directory {}", dir.display()))?;
-        Ok(Some(Self {
+    /// Returns `None` if `spec` has no history. It does not access the directory.
+    pub(crate) fn new(spec: &Spec) -> Option<Self> {
+        let History { dir, keep, interval, .. } = spec.history.as_ref()?;
+        Some(Self {
             storage: HistoryDir { directory: dir.clone(), workload: spec.name.clone(), keep_bytes: keep.0 },
             started_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             interval: interval.0,
@@ -116,8 +128,13 @@ impl HistoryWriter {
             stage: Stage::Idle,
             aborted_writer: None,
             earlier_writers: Vec::new(),
+            current_progress: None,
+            next_progress: None,
+            next_progress_check: HostTime(0),
+            allowed_bytes: u64::MAX,
+            has_error: false,
             reported: None,
-        }))
+        })
     }
 
     /// Returns whether the history holds the machine's copy-on-write snapshot.
@@ -134,6 +151,7 @@ impl HistoryWriter {
         is_preempted: bool,
     ) -> HostTime {
         let now = clock::now();
+        self.check_writers(io, now);
         self.report(matches!(replicator, Replicator::Active(_)), io, now);
         match std::mem::replace(&mut self.stage, Stage::Idle) {
             Stage::Idle if now < self.due_at && (now < self.not_before || !self.is_recording_large(io)) => self.due_at,
@@ -175,6 +193,45 @@ impl HistoryWriter {
         }
     }
 
+    /// Copies the writers' reports to the status.
+    fn check_writers(&mut self, io: &SystemIo, now: HostTime) {
+        if now < self.next_progress_check {
+            return;
+        }
+        self.next_progress_check = now.after(PROGRESS_CHECK_INTERVAL);
+        let is_alive = |recorder: &Option<Recorder>| recorder.as_ref().is_some_and(|recorder| !recorder.has_failed());
+        let current = self.current_progress.as_ref().map(Progress::report);
+        let next = self.next_progress.as_ref().map(Progress::report);
+        // The silence of a writer that has exited means nothing, so its last report is used once.
+        if !is_alive(&io.recorders.current) {
+            self.current_progress = None;
+        }
+        if io.recorders.next.is_none() {
+            self.next_progress = None;
+        }
+        let is_working =
+            is_alive(&io.recorders.current) && current.as_ref().is_some_and(|it| it.allowed_bytes.is_some());
+        let mut error = None;
+        let status = &mut io.status.lock().history;
+        for Report { allowed_bytes, has_made_room, error: cause } in current.into_iter().chain(next) {
+            self.allowed_bytes = allowed_bytes.unwrap_or(self.allowed_bytes);
+            status.is_short_of_space |= has_made_room;
+            error = cause.or(error);
+        }
+        status.is_short_of_space &= self.allowed_bytes < self.storage.keep_bytes.saturating_mul(2);
+        if error.is_none() && !is_working || error == status.error {
+            return;
+        }
+        match &error {
+            Some(cause) => {
+                tracing::error!(directory = %self.storage.directory.display(), "cannot write the history: {cause}")
+            }
+            None => tracing::info!("the history is written again"),
+        }
+        self.has_error = error.is_some();
+        status.error = error;
+    }
+
     /// Updates the status, and brings the next attempt forward while nothing is recorded.
     fn report(&mut self, is_primary: bool, io: &mut SystemIo, now: HostTime) {
         let works = |recorder: &Option<Recorder>| recorder.as_ref().is_some_and(|recorder| !recorder.has_failed());
@@ -196,10 +253,10 @@ impl HistoryWriter {
         }
     }
 
-    /// Returns whether the current recording's records, without its snapshot, exceed a quarter of the size
-    /// limit.
+    /// Returns whether the current recording's records, without its snapshot, exceed a quarter of the history's space.
     fn is_recording_large(&self, io: &mut SystemIo) -> bool {
-        io.recorders.current.as_ref().is_some_and(|recorder| recorder.bytes() > self.storage.keep_bytes / 4)
+        let limit_bytes = self.storage.keep_bytes.min(self.allowed_bytes);
+        io.recorders.current.as_ref().is_some_and(|recorder| recorder.bytes() > limit_bytes / 4)
     }
 
     fn is_short_of_memory(&mut self, now: HostTime) -> bool {
@@ -213,6 +270,7 @@ impl HistoryWriter {
     fn should_abort(&mut self, started_at: HostTime, now: HostTime, io: &mut SystemIo) -> bool {
         now.since(started_at) > SNAPSHOT_TIMEOUT
             || self.is_short_of_memory(now)
+            || self.next_progress.as_ref().is_some_and(|progress| progress.report().error.is_some())
             || io.recorders.next.as_ref().is_none_or(Recorder::has_failed)
     }
 
@@ -229,8 +287,11 @@ impl HistoryWriter {
         let run = replicator.machine().boot_time_ns().unwrap_or(0);
         let name = format!("{}.{}-{run:x}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
         let path = self.storage.directory.join(&name);
-        let storage = self.storage.clone();
-        match Recorder::spawn_nonblocking(path, move || storage.prune()) {
+        let job = RecordingJob { storage: self.storage.clone(), path };
+        let progress = Progress::new();
+        self.next_progress = Some(progress.clone());
+        let status = io.status.clone();
+        match Recorder::spawn_nonblocking(move |inbox| recording_file::forward(job, inbox, &progress, &status)) {
             Ok(recorder) => {
                 replicator.machine().begin_snapshot();
                 io.recorders.next = Some(recorder);
@@ -273,6 +334,7 @@ impl HistoryWriter {
         }
         recorder.finish_snapshot();
         self.current_start = Some(icount);
+        self.current_progress = self.next_progress.take();
         if let Some(previous) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
             self.earlier_writers.retain(|writer| !writer.is_finished());
             self.earlier_writers.extend(end_recording(previous, replicator.machine().icount()));
@@ -290,17 +352,18 @@ impl HistoryWriter {
         is_preempted: bool,
     ) {
         if is_preempted {
+            self.next_progress = None;
             self.due_at = self.due_at.min(clock::now().after(Duration::from_secs(1)));
         } else {
             self.not_before = self.due_at;
             self.reported.get_or_insert_default();
-            tracing::warn!("cannot write a history snapshot; continuing the current recording");
+            tracing::debug!("cannot write a history snapshot; continuing the current recording");
             replicator.machine().discard_snapshot();
         }
         self.aborted_writer = io.recorders.next.take().and_then(Recorder::finish_in_background);
     }
 
-    /// Ends the history at `icount`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
+    /// Ends the history at `icount`, and waits up to [`CLOSE_TIMEOUT`] for a disk that has worked so far.
     pub(crate) fn close(&mut self, icount: Icount, io: &mut SystemIo) {
         let mut writers = std::mem::take(&mut self.earlier_writers);
         // The writer of an incomplete snapshot removes its file.
@@ -313,8 +376,8 @@ impl HistoryWriter {
         }
         let started = Instant::now();
         while !writers.iter().all(JoinHandle::is_finished) {
-            if started.elapsed() > CLOSE_TIMEOUT {
-                return tracing::error!("timed out writing the history; its last recording is incomplete");
+            if self.has_error || started.elapsed() > CLOSE_TIMEOUT {
+                return tracing::error!("cannot write the end of the history; its last recording is incomplete");
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -354,24 +417,18 @@ impl HistoryDir {
         recordings
     }
 
-    /// Removes this workload's oldest recordings until the rest fit the size limit and the disk has space for another
-    /// one.
+    /// Removes this workload's oldest recordings until the rest fit the size limit.
     fn prune(&self) {
         let mut recordings = self.list();
-        // Keep the newest recording, which may be in progress. Its size is the estimate for the next one.
-        let Some((_, newest_bytes)) = recordings.pop() else { return };
+        // Keep the newest recording, which may be in progress.
+        recordings.pop();
         let mut bytes: u64 = recordings.iter().map(|(_, len)| len).sum();
-        let mut free =
-            rustix::fs::statvfs(&self.directory).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
         for (name, len) in recordings {
-            if bytes <= self.keep_bytes && free >= newest_bytes {
+            if bytes <= self.keep_bytes {
                 break;
             }
             match std::fs::remove_file(self.directory.join(&name)) {
-                Ok(()) => {
-                    bytes -= len;
-                    free = free.saturating_add(len);
-                }
+                Ok(()) => bytes -= len,
                 Err(error) => {
                     tracing::warn!(%error, name, "cannot remove an old recording")
                 }

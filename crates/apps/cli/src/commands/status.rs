@@ -147,6 +147,12 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
                 if status.history.is_recording { "later instants need a new snapshot" } else { "nothing is recorded" };
             add_line("warning", format!("the history on the primary's host has a gap at {time}; {effect}"));
         }
+        if let Some(cause) = &status.history.error {
+            add_line("fault", format!("the history cannot be written: {cause}"));
+        }
+        if status.history.is_short_of_space {
+            add_line("warning", "the history's disk is short of space, so its oldest data is removed early".into());
+        }
         if let Some(cause) = &status.history.snapshot_error {
             add_line("warning", format!("no scheduled snapshot: {cause}"));
         }

@@ -345,7 +345,7 @@ impl RemoteVolume {
             snapshot::copy_disks(client, temporary.path(), &global.snapshot_options(Some(&client.name))?, cancel)?;
             image.set_file_name(snapshot::disk_name(*slot));
         } else {
-            receive_download(self.open(DetachedRequest::Read)?.1, &image, cancel)?;
+            receive_download(self.open(DetachedRequest::Read)?.1, &image, &|| cancel.check())?;
         }
         read(&image).map_err(|error| match error {
             VolumeError::Damaged { cause, .. } => {

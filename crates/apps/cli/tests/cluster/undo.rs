@@ -3,7 +3,7 @@
 use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{CounterClient, PublishedPort, Signal, eventually, free_port, path_in, spawn_release, strings};
 use pollux_api::spec::MachineKind;
-use pollux_api::{ReplicaRequest, Role, StorageRequest};
+use pollux_api::{ReplicaRequest, StorageRequest};
 use pollux_testbed::LocalCluster;
 use pollux_vmm::history::recording::RecordingReader;
 use pollux_vmm::history::recordings;
@@ -249,20 +249,14 @@ fn soak_snapshots_are_pruned_and_a_gap_is_reported() {
 }
 
 fn move_backup_during_snapshot(cluster: &Cluster, primary: usize, to: usize) {
-    // The snapshot lasts until this listener is closed.
+    // This receiver never responds.
     let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = receiver.local_addr().unwrap().to_string();
     let request = ReplicaRequest::Snapshot { address, secret: Default::default(), bandwidth: None };
     eventually("the snapshot starts", || cluster.replica(primary, "vm").call(request.clone()).ok());
-    std::thread::scope(|scope| {
-        scope.spawn(|| cluster.run_ok(primary, &["migrate", "vm", "--backup", "--to", &LocalCluster::host_name(to).0]));
-        eventually("the new backup waits", || {
-            cluster.replica(to, "vm").status().ok().filter(|status| status.role == Role::Waiting)
-        });
-        // Nothing shows when the primary's daemon has seen that.
-        std::thread::sleep(Duration::from_millis(500));
-        drop(receiver);
-    });
+    let started = std::time::Instant::now();
+    cluster.run_ok(primary, &["migrate", "vm", "--backup", "--to", &LocalCluster::host_name(to).0]);
+    assert!(started.elapsed() < Duration::from_secs(8), "the new backup has not preempted the snapshot");
 }
 
 /// Restores from the history of `host` alone, whose backup has started after the time `at`.
@@ -327,17 +321,40 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
 }
 
 #[test]
-fn status_has_the_cause_of_a_failed_scheduled_snapshot() {
+fn status_has_the_cause_of_a_failed_history() {
     let cluster = Cluster::start(2);
     let (dir, _) = cluster.prepare_workload(MachineKind::Riscv, "workload");
     let [spec, history] = ["vm.toml", "history"].map(|name| path_in(&dir, name));
     cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--snapshot-interval=1s"]);
     eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
     std::fs::rename(&history, dir.join("moved")).unwrap();
-    let cause = eventually("a snapshot fails", || cluster.status(0).history.snapshot_error);
-    assert!(cause.starts_with("cannot "), "{cause}");
+    // The recording's writer or the next snapshot notices it first.
+    let cause = eventually("the history fails", || {
+        let history = cluster.status(0).history;
+        history.error.or(history.snapshot_error)
+    });
+    assert!(cause.contains("No such file"), "{cause}");
     eventually("the workload is degraded", || {
         let diagnosis = cluster.info(0).diagnosis;
         (diagnosis.state == pollux_api::State::Degraded && diagnosis.cause.contains("history")).then_some(())
+    });
+}
+
+#[test]
+fn workload_runs_while_its_history_cannot_be_written() {
+    let cluster = Cluster::start(2);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
+    let [spec, history] = ["vm.toml", "history"].map(|name| path_in(&dir, name));
+    std::fs::write(&history, "not a directory").unwrap();
+    cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history]);
+    let mut client = ServiceClient::connect(MachineKind::Riscv, address);
+    client.check();
+    eventually("the status has the cause", || {
+        cluster.info(0).diagnosis.cause.contains("cannot be written: Not a directory").then_some(())
+    });
+    std::fs::remove_file(&history).unwrap();
+    eventually("the history is written", || {
+        client.check();
+        (cluster.info(0).diagnosis.state == pollux_api::State::Protected).then_some(())
     });
 }

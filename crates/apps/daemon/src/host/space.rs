@@ -4,6 +4,7 @@
 //! lock is held only while local files are read, so no thread waits for the holder of a reservation.
 
 use crate::host::config::HostDir;
+use crate::host::histories::LocalHistories;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::spec::{MachineKind, Volume};
 use pollux_api::{Error, ErrorCode};
@@ -11,10 +12,11 @@ use pollux_cluster::space::{Budget, Promise, VolumeCapacity, bytes_for_backup, v
 use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadName};
 use pollux_storage::volume::read_capacity;
 use pollux_vmm::ErrorExt;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 pub(crate) const SPACE_HINT: &str =
     "choose a smaller size, or free some space; `pollux volume ls` lists the old copies";
@@ -97,16 +99,56 @@ pub(crate) struct Reservation {
     _request: Arc<SpaceRequest>,
 }
 
+fn reserved_bytes(granted: &[Weak<SpaceRequest>]) -> u64 {
+    granted.iter().filter_map(Weak::upgrade).map(|request| request.outstanding_bytes()).fold(0, u64::saturating_add)
+}
+
 #[derive(Debug)]
 pub(crate) struct HostSpace {
     dir: HostDir,
     host: HostName,
     granted: Mutex<Vec<Weak<SpaceRequest>>>,
+    /// The directory of each workload's history on this host.
+    history_directories: Mutex<BTreeMap<WorkloadName, PathBuf>>,
+    histories: Mutex<LocalHistories>,
 }
 
 impl HostSpace {
     pub(crate) fn new(dir: HostDir, host: HostName) -> Self {
-        Self { dir, host, granted: Mutex::default() }
+        Self {
+            dir,
+            host,
+            granted: Mutex::default(),
+            history_directories: Mutex::default(),
+            histories: Mutex::default(),
+        }
+    }
+
+    /// Notes the histories in `saved`, this host's own copies of the records.
+    pub(crate) fn watch_histories<'a>(&self, saved: impl Iterator<Item = &'a WorkloadRecord>) {
+        let mut directories = BTreeMap::new();
+        for record in saved {
+            if let Some(history) = &record.spec.history {
+                let name = &record.state.name;
+                directories
+                    .insert(name.clone(), self.dir.replica(name).directory().join(&history.dir).join(&self.host.0));
+            }
+        }
+        *self.history_directories.lock().unwrap_or_else(PoisonError::into_inner) = directories;
+    }
+
+    pub(crate) fn history_directories(&self) -> BTreeMap<WorkloadName, PathBuf> {
+        self.history_directories.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn histories(&self) -> MutexGuard<'_, LocalHistories> {
+        self.histories.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the part of the free space that is promised or reserved.
+    pub(crate) fn promised_bytes(&self) -> io::Result<u64> {
+        let reserved_bytes = reserved_bytes(&self.granted.lock().unwrap_or_else(PoisonError::into_inner));
+        Ok(Budget { reserved_bytes, ..self.budget()? }.promised_bytes())
     }
 
     /// Returns the budget without reservations, given this host's own copies of the records.
@@ -126,7 +168,8 @@ impl HostSpace {
                 budget.promises.insert(state.name.clone(), record.promise(process.directory(), !is_in_use));
             }
         }
-        budget.free_bytes = self.dir.space()?.free.0;
+        let free_bytes = self.dir.space()?.free.0;
+        budget.free_bytes = self.histories().available_bytes(free_bytes);
         Ok(budget)
     }
 
@@ -147,8 +190,7 @@ impl HostSpace {
         let mut granted = self.granted.lock().unwrap_or_else(PoisonError::into_inner);
         granted.retain(|other| other.strong_count() > 0);
         // Reservations are read first, so that one which becomes a promise meanwhile is not missed.
-        let others = granted.iter().filter_map(Weak::upgrade);
-        let reserved_bytes = others.map(|other| other.outstanding_bytes()).fold(0, u64::saturating_add);
+        let reserved_bytes = reserved_bytes(&granted);
         let mut budget = Budget { reserved_bytes, ..self.budget().map_err(|error| Error::from_chain(&error))? };
         if let Some(workload) = &request.workload {
             budget.promises.remove(workload);

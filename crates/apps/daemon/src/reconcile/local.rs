@@ -349,6 +349,7 @@ impl<S: Store> Daemon<S> {
 
     /// Sends the replicas the settings that can change at run time. A refused request is repeated later.
     pub(crate) fn apply_settings(&mut self) {
+        self.shared.space.watch_histories(self.replicas.values().filter_map(|local| local.saved.as_ref()));
         for (name, local) in &mut self.replicas {
             let record = self.records.known_workload(name);
             let Some((WorkloadRecord { spec, state, .. }, status)) =
@@ -363,6 +364,12 @@ impl<S: Store> Daemon<S> {
                 && self.dir.replica(name).call(ReplicaRequest::SetSpaceLimits { limits: limits.clone() }).is_ok()
             {
                 local.reported_space = Some((current.number, limits));
+            }
+            let bytes = self.shared.space.histories().reserved_bytes(name);
+            if status.history.reserved_bytes != bytes
+                && let Err(error) = self.dir.replica(name).call(ReplicaRequest::SetHistoryReserve { bytes })
+            {
+                tracing::debug!(workload = %name, "{}", error.message);
             }
             let request = if !status.role.is_primary() {
                 continue;

@@ -106,23 +106,37 @@ impl Written {
     }
 }
 
-/// Returns a fault if a history with scheduled snapshots cannot restore the present. It is a fault of the host, because
+/// Bounds the size of a report.
+const MAX_CAUSE_CHARS: usize = 200;
+
+/// Returns a fault if a history cannot be written, or has scheduled snapshots and cannot restore the present.
+/// It is a fault of the host, because
 /// the replica can still take over.
 fn history_fault(record: &WorkloadRecord, status: &ReplicaStatus, host: &HostName) -> Option<HostFault> {
-    record.spec.history.as_ref()?.snapshot_interval?;
+    let has_snapshots = record.spec.history.as_ref()?.snapshot_interval.is_some();
     let name = &record.state.name;
     let fault = |cause: &str, hint: String| {
         Some(HostFault::new(Some(name.clone()), format!("the history of {name} {cause}"), hint))
     };
     let history = &status.history;
-    if history.snapshot_error.is_some() {
-        fault("lacks a scheduled snapshot", format!("the replica's log on {host} has the cause"))
+    if let Some(cause) = &history.error {
+        fault(
+            &format!("cannot be written: {cause:.MAX_CAUSE_CHARS$}"),
+            format!("check the history's directory and its disk on {host}"),
+        )
+    } else if !has_snapshots {
+        None
+    } else if let Some(cause) = &history.snapshot_error {
+        fault(
+            &format!("lacks a scheduled snapshot: {cause:.MAX_CAUSE_CHARS$}"),
+            format!("read the replica's log on {host}"),
+        )
     } else if history.gap_ms.is_some() && status.role.is_primary() {
         fault("has a gap until the next snapshot", format!("if this persists, check the history's disk on {host}"))
     } else if history.is_truncated {
         fault(
             "has lost the recordings after its last snapshot",
-            "raise --history-keep, or shorten --snapshot-interval".into(),
+            "raise --history-keep, free some space, or shorten --snapshot-interval".into(),
         )
     } else if history.lacks_earlier_snapshot {
         fault("lacks a copy of an earlier snapshot", format!("the replica's log on {host} has the cause"))

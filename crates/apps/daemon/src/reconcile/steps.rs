@@ -97,17 +97,11 @@ impl<S: Store> Daemon<S> {
                 call(&process, ReplicaRequest::RestoreClaim { generation, placeholder })?;
             }
             Step::AddBackup { address, has_boot_files } => {
-                if is_sending_snapshot(&process) {
-                    self.reconciler.postpone_clone(state);
-                    return Ok(());
-                }
                 self.write_report(true)?;
                 // A workload that runs from a snapshot has no image.
                 let has_boot_files = has_boot_files && !record.spec.machine.image_files().is_empty();
                 let result = process.call(ReplicaRequest::AddBackup { address, has_boot_files });
-                if result.is_err() && is_sending_snapshot(&process) {
-                    self.reconciler.postpone_clone(state);
-                } else if let Err(error) = result
+                if let Err(error) = result
                     && let Some(backup) = state.pending_backup()
                 {
                     self.reconciler.record_failure(name, &backup.host, error.message);
@@ -326,11 +320,6 @@ impl<S: Store> Daemon<S> {
         drop(reservation);
         result
     }
-}
-
-/// A primary serves one copy at a time, and a snapshot may begin at any moment, so the last report cannot tell.
-fn is_sending_snapshot(process: &ReplicaProcess) -> bool {
-    process.status().is_ok_and(|status| status.join.is_some_and(|join| join.for_snapshot))
 }
 
 /// Sends a request to a replica. Its own failure to reach the store is not a failure of this daemon's store client.

@@ -221,7 +221,7 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let directory = staging.path().join("snapshot");
         wire::send(client, &Response::Attached, &[])?;
-        snapshot::create_in_child(PrimaryRoute::Daemon { host_dir: self.dir.path() }, name, &directory)?;
+        snapshot::create_in_child(PrimaryRoute::Daemon { host_dir: self.dir.path() }, name, &directory, || Ok(()))?;
         let file = File::open(directory.join(snapshot::disk_name(slot)))?;
         // A slow client holds only the space of this file.
         drop(staging);

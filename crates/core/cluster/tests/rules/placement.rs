@@ -115,17 +115,6 @@ fn clone_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
 }
 
 #[test]
-fn migration_waits_for_a_snapshot() {
-    let mut cluster = protected_cluster();
-    cluster.host_mut("a").is_sending_snapshots = true;
-    cluster.add_task("vm", TaskKind::MoveBackup { to: host("c") });
-    cluster.run_for(60);
-    assert!(cluster.workload("vm").task.is_some(), "{}", cluster.describe());
-    cluster.host_mut("a").is_sending_snapshots = false;
-    assert!(converges_to(&mut cluster, "a", "c"));
-}
-
-#[test]
 fn backup_without_a_network_is_replaced() {
     let mut cluster = protected_cluster();
     cluster.host_mut("b").is_network_down = true;

@@ -324,10 +324,6 @@ impl SimCluster {
         {
             let view = stale_view.as_ref().unwrap_or(&self.store.view);
             let Some(step) = reconciler.next_step(view, &view.workloads[&workload]) else { continue };
-            if matches!(step, Step::AddBackup { .. }) && self.hosts[name].is_sending_snapshots {
-                reconciler.postpone_clone(&view.workloads[&workload]);
-                continue;
-            }
             let record = view.workloads[&workload].clone();
             let claim = view.claims.get(&workload).cloned();
             self.steps.push((name.clone(), step.clone()));

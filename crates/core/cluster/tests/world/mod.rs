@@ -98,8 +98,6 @@ pub struct SimHost {
     pub is_unreachable: bool,
     pub cpu: Option<CpuFeatures>,
     pub reconciler: Option<Reconciler>,
-    /// Whether its primaries are busy with snapshots.
-    pub is_sending_snapshots: bool,
     pub processes: BTreeMap<WorkloadName, Process>,
     pub directories: BTreeMap<WorkloadName, Directory>,
     pub volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,

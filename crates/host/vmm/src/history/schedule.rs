@@ -3,19 +3,27 @@
 //! A replica takes one soon after it has got its role, and another after a gap, so that its directory alone can restore
 //! what follows. A backup in a cluster takes its own from the primary, so the loss of one host loses no restore point.
 //! After its first one, it copies the earlier ones that it lacks from the other hosts.
+//!
+//! The schedule runs in a [writer process](super::writer_process). A thread of the replica exchanges a [`ReplicaState`] and
+//! a [`ScheduleState`] with it.
 
 use crate::hints::{ErrorExt, error_line};
 use crate::history::restore::cluster::ClusterHistory;
 use crate::history::restore::spans::read_index;
 use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};
+use crate::history::space::{self, HistorySpace, Part};
+use crate::history::writer_process::{Job, WriterProcess, read_line, write_line};
 use crate::history::{parse_name, recordings, retention};
 use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
 use pollux_api::{DaemonClient, Error, ProtectionState, Role, SnapshotIndex};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io::{self, BufRead, Write};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,7 +42,7 @@ const SUFFIX: &str = ".snapshot";
 const TIME_DIGITS: usize = 13;
 
 /// Returns the time in the name of a scheduled snapshot. A user's own may have a date or a counter in that place.
-fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
+pub(super) fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
     let digits = name.strip_prefix(workload)?.strip_prefix('.')?.strip_suffix(SUFFIX)?;
     if digits.len() == TIME_DIGITS { digits.parse().ok() } else { None }
 }
@@ -56,8 +64,8 @@ fn complete_times(snapshots: &BTreeMap<u64, PathBuf>) -> Vec<u64> {
     complete.map(|(time_ms, _)| *time_ms).collect()
 }
 
-#[derive(Clone)]
-struct Schedule {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Schedule {
     history: History,
     workload: String,
     socket: PathBuf,
@@ -72,7 +80,7 @@ struct Schedule {
 /// Starts the thread, if the specification schedules snapshots.
 pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Result<()> {
     let spec = status.spec();
-    let Some((interval, history)) = spec.history.and_then(|history| Some((history.snapshot_interval?, history))) else {
+    let Some(history) = spec.history.filter(|history| history.snapshot_interval.is_some()) else {
         return Ok(());
     };
     let trust = (!host.policy.is_plaintext(Ipv4Addr::LOCALHOST.into())).then(|| host.policy.trust().directory().into());
@@ -85,33 +93,131 @@ pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Resul
         host_dir: host.host_dir.clone(),
         started_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
     };
-    std::thread::Builder::new().name("snapshots".into()).spawn(move || schedule.run(&status, interval.0)).map(drop)
+    let supervise = move || {
+        loop {
+            let Err(error) = exchange_states(&schedule, &status);
+            tracing::warn!(%error, "the process that takes the scheduled snapshots has failed");
+            status.lock().history.snapshot_error = Some("the process that takes them has failed".into());
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    };
+    std::thread::Builder::new().name("snapshots".into()).spawn(supervise).map(drop)
+}
+
+/// What the schedule needs to know about its replica.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct ReplicaState {
+    role: Role,
+    /// Whether it executes, and serves no other copy.
+    is_available: bool,
+    is_recording: bool,
+    has_gap: bool,
+    reserved_bytes: u64,
+}
+
+/// The schedule's part of [`pollux_api::HistoryStatus`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct ScheduleState {
+    snapshot_error: Option<String>,
+    is_truncated: bool,
+    lacks_earlier_snapshot: bool,
+    restore_point_ms: Option<u64>,
+    /// Whether older data was removed for lack of space since the last exchange.
+    has_made_room: bool,
+}
+
+/// Runs the schedule's process until it fails.
+fn exchange_states(schedule: &Schedule, shared: &SharedStatus) -> io::Result<std::convert::Infallible> {
+    let WriterProcess { mut child, mut input, mut output } = WriterProcess::spawn(&Job::Schedule(schedule.clone()))?;
+    let error = loop {
+        let status = shared.report();
+        let replica = ReplicaState {
+            role: status.role,
+            is_available: status.join.is_none() && status.protection != ProtectionState::AwaitingBackup,
+            is_recording: status.history.is_recording && status.history.error.is_none(),
+            has_gap: status.history.gap_ms.is_some(),
+            reserved_bytes: status.history.reserved_bytes,
+        };
+        let state: ScheduleState = match write_line(&mut input, &replica).and_then(|()| read_line(&mut output)) {
+            Ok(Some(state)) => state,
+            Ok(None) => break io::ErrorKind::UnexpectedEof.into(),
+            Err(error) => break error,
+        };
+        let mut status = shared.lock();
+        status.history.snapshot_error = state.snapshot_error;
+        status.history.is_truncated = state.is_truncated;
+        status.history.lacks_earlier_snapshot = state.lacks_earlier_snapshot;
+        status.history.restore_point_ms = state.restore_point_ms;
+        status.history.is_short_of_space |= state.has_made_room;
+        drop(status);
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    drop(input);
+    child.wait()?;
+    Err(error)
+}
+
+#[derive(Debug)]
+struct States {
+    replica: ReplicaState,
+    history: ScheduleState,
+}
+
+/// The states in the schedule's process.
+#[derive(Clone, Debug)]
+struct SharedStates(Arc<Mutex<States>>);
+
+impl SharedStates {
+    fn lock(&self) -> MutexGuard<'_, States> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The work of the schedule's process. It returns when the replica has exited.
+pub(super) fn serve(schedule: Schedule, input: &mut impl BufRead, output: &mut impl Write) -> io::Result<()> {
+    let Some(interval) = schedule.history.snapshot_interval else { return Ok(()) };
+    let Some(replica) = read_line(input)? else { return Ok(()) };
+    let shared = SharedStates(Arc::new(Mutex::new(States { replica, history: ScheduleState::default() })));
+    let states = shared.clone();
+    std::thread::Builder::new().name("snapshots".into()).spawn(move || schedule.run(&states, interval.0))?;
+    loop {
+        let mut states = shared.lock();
+        let state = states.history.clone();
+        states.history.has_made_room = false;
+        drop(states);
+        if write_line(output, &state).is_err() {
+            return Ok(());
+        }
+        let Some(replica) = read_line(input)? else { return Ok(()) };
+        shared.lock().replica = replica;
+    }
 }
 
 impl Schedule {
-    fn run(&self, shared: &SharedStatus, interval: Duration) {
+    fn run(&self, shared: &SharedStates, interval: Duration) {
         let mut last_attempt = None::<Instant>;
         let mut unprotected_since = Instant::now();
         let mut backup_since = None::<Instant>;
         let mut retry_delay = None::<Duration>;
         let mut newest = None::<SnapshotIndex>;
         let mut has_started_copy = false;
+        let mut min_bytes = 0;
         self.remove_staging_dir();
         self.report_restore_point(shared);
         loop {
             std::thread::sleep(POLL_INTERVAL);
-            let status = shared.report();
+            let status = shared.lock().replica;
             let is_backup = status.role == Role::Backup;
             if is_backup != backup_since.is_some() {
                 backup_since = is_backup.then(Instant::now);
                 last_attempt = None;
                 shared.lock().history.snapshot_error = None;
             }
-            if status.history.is_recording && newest.as_ref().is_some_and(|index| self.has_lost_recordings(index)) {
+            if status.is_recording && newest.as_ref().is_some_and(|index| self.has_lost_recordings(index)) {
                 newest = None;
                 shared.lock().history.is_truncated = true;
             }
-            let is_available = status.join.is_none() && status.protection != ProtectionState::AwaitingBackup;
+            let is_available = status.is_available;
             if status.role != Role::Unprotected || !is_available {
                 unprotected_since = Instant::now();
             }
@@ -119,14 +225,11 @@ impl Schedule {
                 || self.host_dir.is_some() && backup_since.is_some_and(|since| since.elapsed() >= BACKUP_DELAY)
                 || status.role == Role::Unprotected
                     && (!self.has_store || unprotected_since.elapsed() >= BACKUP_PRIORITY);
-            let urgent_delay = retry_delay.or(status.history.gap_ms.map(|_| RETRY_INTERVAL));
+            let urgent_delay = retry_delay.or(status.has_gap.then_some(RETRY_INTERVAL));
             let delay = urgent_delay.map_or(interval, |delay| delay.min(interval));
-            if is_available
-                && is_settled
-                && status.history.is_recording
-                && last_attempt.is_none_or(|at| at.elapsed() >= delay)
+            if is_available && is_settled && status.is_recording && last_attempt.is_none_or(|at| at.elapsed() >= delay)
             {
-                match self.take_snapshot(is_backup) {
+                match self.take_snapshot(is_backup, shared, &mut min_bytes) {
                     Ok(index) => {
                         if is_backup && !has_started_copy {
                             has_started_copy = self.spawn_copy(shared.clone(), interval).is_ok();
@@ -151,7 +254,7 @@ impl Schedule {
     }
 
     /// Copies the earlier snapshots on a thread, so that a slow host delays no new one.
-    fn spawn_copy(&self, shared: SharedStatus, interval: Duration) -> std::io::Result<()> {
+    fn spawn_copy(&self, shared: SharedStates, interval: Duration) -> std::io::Result<()> {
         let schedule = self.clone();
         let copy = move || {
             let mut delay = FIRST_COPY_RETRY_DELAY;
@@ -165,7 +268,7 @@ impl Schedule {
     }
 
     /// Copies as many as possible. Fails if another attempt may get more.
-    fn copy_earlier_snapshots(&self, shared: &SharedStatus, interval: Duration) -> anyhow::Result<()> {
+    fn copy_earlier_snapshots(&self, shared: &SharedStates, interval: Duration) -> anyhow::Result<()> {
         let Some(host_dir) = &self.host_dir else { return Ok(()) };
         let cluster = ClusterHistory::list(DaemonClient::local(host_dir), &self.workload, &[])?;
         let mut offered = BTreeMap::new();
@@ -181,7 +284,10 @@ impl Schedule {
         for time_ms in retention::missing_times(&own_ms, &offered_ms, self.started_ms, count, interval) {
             let name = offered[&time_ms];
             let staging = self.staging_dir();
-            match snapshot::in_new_directory(&staging, || cluster.copy_snapshot(name, &staging, &self.history.dir)) {
+            // An earlier snapshot is older than all that this host has, and so displaces nothing.
+            let check = || Ok(self.space(shared).require_free_space()?);
+            let copy = || cluster.copy_snapshot(name, &staging, &self.history.dir, &check);
+            match snapshot::in_new_directory(&staging, copy) {
                 Ok(()) => tracing::info!(name, "copied an earlier snapshot from another host"),
                 Err(error) => result = Err(error),
             }
@@ -195,7 +301,7 @@ impl Schedule {
     }
 
     fn staging_dir(&self) -> PathBuf {
-        self.history.dir.join(format!(".{}.incoming", self.workload))
+        self.history.dir.join(space::staging_name(&self.workload))
     }
 
     fn remove_staging_dir(&self) {
@@ -204,19 +310,42 @@ impl Schedule {
     }
 
     /// Reads the directory, so that the snapshots of earlier replicas count, and those that were deleted do not.
-    fn report_restore_point(&self, shared: &SharedStatus) {
+    fn report_restore_point(&self, shared: &SharedStates) {
         let times_ms = complete_times(&list_scheduled(&self.history.dir, &self.workload));
         shared.lock().history.restore_point_ms = times_ms.last().copied();
     }
 
-    fn take_snapshot(&self, is_backup: bool) -> Result<SnapshotIndex, Error> {
+    fn space(&self, shared: &SharedStates) -> HistorySpace<'_> {
+        let reserved_bytes = shared.lock().replica.reserved_bytes;
+        HistorySpace { directory: &self.history.dir, workload: &self.workload, reserved_bytes }
+    }
+
+    /// `min_bytes` is the space that a snapshot is known to need. One that cannot fit must not displace the history.
+    fn take_snapshot(
+        &self,
+        is_backup: bool,
+        shared: &SharedStates,
+        min_bytes: &mut u64,
+    ) -> Result<SnapshotIndex, Error> {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let directory = self.history.dir.join(format!("{}.{time_ms:0TIME_DIGITS$}{SUFFIX}", self.workload));
         let route = match &self.host_dir {
             Some(host_dir) if is_backup => PrimaryRoute::Daemon { host_dir },
             _ => PrimaryRoute::Socket { path: &self.socket, trust_dir: self.trust.as_deref() },
         };
-        snapshot::create_in_child(route, &self.workload, &directory)?;
+        if self.space(shared).allowed_bytes().is_ok_and(|allowed_bytes| allowed_bytes < *min_bytes) {
+            return Err(Error::from_chain(&space::no_space()));
+        }
+        let make_room = || {
+            let has_made_room = self.space(shared).prepare_write(&directory, 0).inspect_err(|_| {
+                let written_bytes = Part::read(directory.clone()).map_or(0, |part| part.bytes);
+                *min_bytes = written_bytes.saturating_add(written_bytes / 4);
+            })?;
+            shared.lock().history.has_made_room |= has_made_room;
+            Ok(())
+        };
+        snapshot::create_in_child(route, &self.workload, &directory, make_room)?;
+        *min_bytes = 0;
         read_index(&directory).map_err(|error| Error::from_chain(error.as_ref()))
     }
 

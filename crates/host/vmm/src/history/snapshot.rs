@@ -24,7 +24,7 @@ use pollux_store::random::random_bytes;
 use pollux_trust::Policy;
 use pollux_types::{Icount, SlotId};
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -106,9 +106,16 @@ pub enum PrimaryRoute<'a> {
 }
 
 /// Runs [`create`] in a child process, because it holds a second machine. Fails with `Failed` and the child's message.
-pub fn create_in_child(route: PrimaryRoute<'_>, workload: &str, directory: &Path) -> Result<(), Error> {
+///
+/// `check` is called while the child runs. Its error kills the child, and the caller then removes the directory.
+pub fn create_in_child(
+    route: PrimaryRoute<'_>,
+    workload: &str,
+    directory: &Path,
+    mut check: impl FnMut() -> std::io::Result<()>,
+) -> Result<(), Error> {
     let mut command = Command::new("/proc/self/exe");
-    command.args(["snapshot", "create"]).stdin(Stdio::null());
+    command.args(["snapshot", "create"]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     for variable in ["POLLUX_TRUST", "POLLUX_HOST", "POLLUX_CONTEXT"] {
         command.env_remove(variable);
     }
@@ -123,13 +130,34 @@ pub fn create_in_child(route: PrimaryRoute<'_>, workload: &str, directory: &Path
     }
     command.arg("--").arg(workload).arg(directory);
     let failed = |cause: String| Error::new(ErrorCode::Failed, cause);
-    let output = command.output().map_err(|error| failed(format!("cannot snapshot {workload}: {error}")))?;
-    if output.status.success() {
+    let mut run = || -> std::io::Result<_> {
+        let mut child = command.spawn()?;
+        let mut stderr = child.stderr.take().expect("the output is a pipe");
+        let reader = std::thread::Builder::new().name("snapshot-log".into()).spawn(move || {
+            let mut text = Vec::new();
+            // Without the text, the error has the exit status.
+            let _ = stderr.read_to_end(&mut text);
+            text
+        })?;
+        loop {
+            if let Some(status) = child.try_wait()? {
+                return Ok((status, reader.join().unwrap_or_default()));
+            }
+            if let Err(error) = check() {
+                child.kill()?;
+                child.wait()?;
+                return Err(error);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    };
+    let (status, stderr) = run().map_err(|error| failed(format!("cannot snapshot {workload}: {error}")))?;
+    if status.success() {
         return Ok(());
     }
-    let text = String::from_utf8_lossy(&output.stderr);
+    let text = String::from_utf8_lossy(&stderr);
     let cause = text.lines().rev().find_map(|line| Some(line.strip_prefix("error[")?.split_once("]: ")?.1.to_owned()));
-    Err(failed(cause.unwrap_or_else(|| format!("cannot snapshot {workload}: {}", output.status))))
+    Err(failed(cause.unwrap_or_else(|| format!("cannot snapshot {workload}: {status}"))))
 }
 
 /// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.

@@ -7,16 +7,13 @@
 //! the workload, and a recording of the rolling history (`crate::history`) ends. A write error is logged and ends the
 //! recording, but not the workload.
 
-use crate::hints::error_line;
 use pollux_codec::logfile;
 use pollux_io::outfile::{self, Content};
 use pollux_replica::HostTime;
 use pollux_types::{Input, Record, RecordBody};
 use std::collections::VecDeque;
 use std::io::{self, BufWriter, Write};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -87,33 +84,20 @@ struct OverflowQueue {
     chunks: VecDeque<Vec<u8>>,
     bytes: usize,
     /// The snapshot has been written, so records may follow and the file is usable.
-    snapshot_complete: Arc<AtomicBool>,
+    is_snapshot_complete: bool,
 }
 
 impl Recorder {
     /// Starts a recording of a running machine. Pass the header and snapshot to [`Self::try_write_snapshot`];
     /// records are buffered until [`Self::finish_snapshot`].
     ///
-    /// The writer thread calls `prepare` first. It removes the file if the snapshot is never completed.
-    pub(crate) fn spawn_nonblocking(path: PathBuf, prepare: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+    /// The writer thread calls `write` with the chunks, among which an empty one follows the snapshot.
+    pub(crate) fn spawn_nonblocking(
+        write: impl FnOnce(&Receiver<Vec<u8>>) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
         let (batches, inbox) = sync_channel::<Vec<u8>>(MAX_QUEUED_CHUNKS);
-        let snapshot_complete = Arc::new(AtomicBool::new(false));
-        let queue = OverflowQueue { snapshot_complete: Arc::clone(&snapshot_complete), ..OverflowQueue::default() };
-        let thread = std::thread::Builder::new().name("recorder".into()).spawn(move || {
-            prepare();
-            let file = outfile::create(&path, Content::Recording).map_err(io::Error::other);
-            let written =
-                file.and_then(|file| write_batches(&inbox, &mut BufWriter::with_capacity(1 << 20, file)));
-            if let Err(error) = &written {
-                let error = error_line(error);
-tracing::error!(path = %path.display(), %error, "cannot write the recording; the history will have a gap");
-            }
-            if !snapshot_complete.load(Ordering::Relaxed) {
-                let _ = std::fs::remove_file(&path);
-            }
-            written
-        })?;
-        Ok(Self { queue: Some(queue), ..Self::new(Some(batches), Some(thread)) })
+        let thread = std::thread::Builder::new().name("recorder".into()).spawn(move || write(&inbox))?;
+        Ok(Self { queue: Some(OverflowQueue::default()), ..Self::new(Some(batches), Some(thread)) })
     }
 
     fn new(batches: Option<SyncSender<Vec<u8>>>, thread: Option<JoinHandle<io::Result<()>>>) -> Self {
@@ -131,6 +115,9 @@ tracing::error!(path = %path.display(), %error, "cannot write the recording; the
 
     /// Queues a chunk of the header or snapshot. Returns the chunk as `Err` if the queue is full.
     pub(crate) fn try_write_snapshot(&mut self, chunk: Vec<u8>) -> Result<(), Vec<u8>> {
+        if chunk.is_empty() {
+            return Ok(());
+        }
         match self.batches.as_ref().map(|batches| batches.try_send(chunk)) {
             Some(Err(TrySendError::Full(chunk))) => return Err(chunk),
             Some(Err(TrySendError::Disconnected(_))) => self.batches = None,
@@ -141,8 +128,9 @@ tracing::error!(path = %path.display(), %error, "cannot write the recording; the
 
     /// Marks the snapshot as complete, and starts writing the buffered records.
     pub(crate) fn finish_snapshot(&mut self) {
-        if let Some(queue) = &self.queue {
-            queue.snapshot_complete.store(true, Ordering::Relaxed);
+        if let Some(queue) = &mut self.queue {
+            queue.is_snapshot_complete = true;
+            queue.chunks.push_front(Vec::new());
         }
         self.drain_queue();
     }
@@ -159,7 +147,7 @@ tracing::error!(path = %path.display(), %error, "cannot write the recording; the
 
     fn drain_queue(&mut self) {
         let Some(queue) = &mut self.queue else { return };
-        while queue.snapshot_complete.load(Ordering::Relaxed)
+        while queue.is_snapshot_complete
             && let Some(chunk) = queue.chunks.pop_front()
         {
             let len = chunk.len();
@@ -194,7 +182,7 @@ tracing::error!(path = %path.display(), %error, "cannot write the recording; the
         self.send(logfile::encode_end(self.records));
         let queue = self.queue.take()?;
         let batches = self.batches.take()?;
-        if queue.snapshot_complete.load(Ordering::Relaxed) && !queue.chunks.is_empty() {
+        if queue.is_snapshot_complete && !queue.chunks.is_empty() {
             let send_remaining = move || queue.chunks.into_iter().try_for_each(|chunk| batches.send(chunk));
             let _ = std::thread::Builder::new().name("recorder-drain".into()).spawn(send_remaining);
         }

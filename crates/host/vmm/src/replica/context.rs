@@ -99,15 +99,8 @@ impl ReplicaContext {
         })?;
         let growth = super::volume_growth::VolumeGrowth::start(&spec, status.clone())?;
         crate::history::schedule::spawn(status, &host)?;
-        let run_loop = RunLoop {
-            copier,
-            inspector,
-            history: HistoryWriter::open(&spec)?,
-            orbits: None,
-            growth,
-            upgrades,
-            sessions,
-        };
+        let run_loop =
+            RunLoop { copier, inspector, history: HistoryWriter::new(&spec), orbits: None, growth, upgrades, sessions };
         let join_requests = Some(join_requests);
         let switch = None;
         Ok(Self {

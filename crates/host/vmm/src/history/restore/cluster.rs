@@ -134,7 +134,7 @@ impl ClusterHistory {
         ensure!(!target.exists(), Error::new(ErrorCode::AlreadyExists, cannot_create() + ": it exists"));
         let temporary = temporary_directory(target.parent().unwrap_or(target))?;
         if let Some((host, name)) = self.sources.get(&options.snapshot) {
-            options.snapshot = self.download_snapshot(host, name, temporary.path(), cancel)?;
+            options.snapshot = self.download_snapshot(host, name, temporary.path(), &|| cancel.check())?;
         }
         // The result of a restore is a snapshot without an index.
         let index = spans::read_index(&options.snapshot).ok();
@@ -142,7 +142,7 @@ impl ClusterHistory {
         let needed = needed(&self.listing.recordings, index.as_ref(), options.at);
         for (host, name) in needed.filter_map(|recording| self.sources.get(&recording.path)) {
             // Another host may have recorded the same time.
-            if let Err(error) = self.download(host, name, temporary.path(), cancel) {
+            if let Err(error) = self.download(host, name, temporary.path(), &|| cancel.check()) {
                 cancel.check()?;
                 tracing::warn!("{}", error_line(error.as_ref()));
             }
@@ -159,9 +159,9 @@ impl ClusterHistory {
 
     /// Copies the snapshot `name` durably into `directory`, through `staging` on the same file system. Fails if its disks
     /// do not match their checksums.
-    pub(crate) fn copy_snapshot(&self, name: &str, staging: &Path, directory: &Path) -> Result<()> {
+    pub(crate) fn copy_snapshot(&self, name: &str, staging: &Path, directory: &Path, check: Check<'_>) -> Result<()> {
         let (host, _) = self.sources.values().find(|(_, other)| other == name).context("no host has the snapshot")?;
-        let staged = self.download_snapshot(host, name, staging, &Cancellation::never())?;
+        let staged = self.download_snapshot(host, name, staging, check)?;
         let spec = SpecFile::read(&staged.join(SPEC_FILE))?.parse()?;
         check_disks(&spec)?;
         for entry in fs::read_dir(&staged)? {
@@ -175,14 +175,8 @@ impl ClusterHistory {
     }
 
     /// Creates and returns `directory/HOST/NAME`. A failure may leave a part of it.
-    fn download_snapshot(
-        &self,
-        host: &HostName,
-        name: &str,
-        directory: &Path,
-        cancel: &Cancellation,
-    ) -> Result<PathBuf> {
-        let download = |file: &str| self.download(host, &format!("{name}/{file}"), directory, cancel);
+    fn download_snapshot(&self, host: &HostName, name: &str, directory: &Path, check: Check<'_>) -> Result<PathBuf> {
+        let download = |file: &str| self.download(host, &format!("{name}/{file}"), directory, check);
         let spec = SpecFile::read(&download(SPEC_FILE)?)?.parse()?;
         for slot in (0..=SlotId::MAX).take(spec.machine.disks().len()) {
             download(&snapshot::disk_name(slot))?;
@@ -194,16 +188,19 @@ impl ClusterHistory {
     }
 
     /// Creates and returns the file `directory/HOST/PATH`. A failure may leave a part of it.
-    fn download(&self, host: &HostName, path: &str, directory: &Path, cancel: &Cancellation) -> Result<PathBuf> {
+    fn download(&self, host: &HostName, path: &str, directory: &Path, check: Check<'_>) -> Result<PathBuf> {
         let to = directory.join(&host.0).join(path);
         let context = || format!("cannot copy {host}:{path}");
         fs::create_dir_all(to.parent().unwrap_or(&to))?;
         let request = StorageRequest::ReadHistory { host: host.clone(), path: path.into() };
         let (_, connection) = self.daemon.storage(&self.workload, &request).with_context(context)?;
-        receive_download(connection, &to, cancel).with_context(context)?;
+        receive_download(connection, &to, check).with_context(context)?;
         Ok(to)
     }
 }
+
+/// Called before each chunk of a download, which its error ends.
+pub type Check<'a> = &'a dyn Fn() -> Result<()>;
 
 /// Returns the recordings that a chain from the snapshot to `at` may use.
 fn needed<'a>(
@@ -233,8 +230,8 @@ pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
 /// Creates the file `to` from a session in which a daemon sends one. A failure may leave a part of it.
 ///
 /// Fails if `to` exists or cannot be written, if the transfer is incomplete, or after `cancel`.
-pub fn receive_download(mut connection: pollux_api::Connection, to: &Path, cancel: &Cancellation) -> Result<()> {
-    let next = || cancel.check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
+pub fn receive_download(mut connection: pollux_api::Connection, to: &Path, check: Check<'_>) -> Result<()> {
+    let next = || check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
     let file = File::create_new(to)?;
     file.set_permissions(PermissionsExt::from_mode(0o600))?;
     Ok(pollux_api::receive_file(&file, next)?)
