@@ -90,11 +90,11 @@ pub(super) const MUTANTS: [Mutant; 10] = [
 /// Mutants that [`TESTS`] detects.
 pub(super) const TESTED_MUTANTS: [Mutant; 2] = [
     Mutant {
-        name: "third-backup-joins",
-        rule: "a primary has at most two backups",
+        name: "fourth-backup-joins",
+        rule: "a primary has at most three backups",
         file: JOINING,
-        old: ".count() >= MAX_BACKUPS {",
-        new: ".count() > MAX_BACKUPS {",
+        old: "self.peers.len() >= MAX_BACKUPS {",
+        new: "self.peers.len() > MAX_BACKUPS {",
     },
     Mutant {
         name: "checkpoint-outlives-join",

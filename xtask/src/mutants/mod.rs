@@ -5,8 +5,8 @@
 //! switches for them. A mutant must compile, and the checker must then exit with its status for a violation.
 //! Without a mutant, the checker must pass.
 //!
-//! `table`, `backups`, `start`, `disks`, `strategies`, `remus` and `cluster` list the mutants. The checkers are mostly in
-//! `crates/dev/sim`.
+//! `table`, `backups`, `start`, `disks`, `takeover`, `strategies`, `remus` and `cluster` list the mutants. The checkers are
+//! mostly in `crates/dev/sim`.
 
 mod backups;
 mod cluster;
@@ -15,6 +15,7 @@ mod remus;
 mod start;
 mod strategies;
 mod table;
+mod takeover;
 
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeSet;
@@ -57,13 +58,15 @@ struct Progress {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 12] = [
+const GROUPS: [Group; 14] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
     (&backups::MUTANTS, &[CHECKERS[0]]),
     (&backups::TESTED_MUTANTS, &[backups::TESTS]),
     (&start::MUTANTS, &start::CHECKERS),
     (&disks::MUTANTS, &disks::CHECKERS),
+    (&takeover::MUTANTS, &[table::SIM]),
+    (&takeover::TESTED_MUTANTS, &strategies::CHECKERS),
     (&strategies::MUTANTS, &strategies::CHECKERS),
     (&remus::MUTANTS, &[remus::MODEL, remus::SIM]),
     (&remus::JOIN_MUTANTS, &[remus::MODEL, remus::JOIN_SIM]),

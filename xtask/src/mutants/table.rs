@@ -269,15 +269,15 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "sent-renews-lease",
         rule: "only an acknowledgement renews the lease",
         file: PEER,
-        old: "self.lease_start.after(self.detector.failure_timeout())",
+        old: "self.lease_start.map_or(HostTime(0), |start| start.after(self.detector.failure_timeout()))",
         new: "self.last_queued_at.after(self.detector.failure_timeout())",
     },
     Mutant {
         name: "receipt-renews-lease",
         rule: "a lease starts when the acknowledged record was queued, not when the acknowledgement arrived",
         file: PEER,
-        old: "self.lease_start = queued_at;",
-        new: "self.lease_start = now.max(queued_at);",
+        old: "self.lease_start = Some(queued_at);",
+        new: "self.lease_start = Some(now.max(queued_at));",
     },
     Mutant {
         name: "ignores-peer-lease",
@@ -388,13 +388,14 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "join-completes-late",
         rule: "both replicas complete the join at the same message",
         file: JOINING,
-        old: "} else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
-        new: "} else if joining.throttle.last_check.is_none() {
-            joining.throttle.last_check = Some((now, Duration::ZERO));
-            joining.backlog_end = Lsn(self.lsn.0 + 8);
-            let message = Message::Joined { generation: self.generation, last: self.lsn };
-            self.messages.push_back((peer.id, message));
-        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
+        old: "return self.complete_join(now, icount);",
+        new: "if joining.throttle.last_check.is_none() {
+                joining.throttle.last_check = Some((now, Duration::ZERO));
+                joining.backlog_end = Lsn(self.lsn.0 + 8);
+                let message = Message::Joined { generation: self.generation, last: self.lsn };
+                return self.messages.push_back((peer.id, message));
+            }
+            return self.complete_join(now, icount);",
     },
     Mutant {
         name: "joined-keeps-long-timeout",

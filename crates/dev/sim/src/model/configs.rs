@@ -356,7 +356,7 @@ pub const CONFIGS: [Config; 60] = [
     },
     Config {
         name: "switchover",
-        description: "a primary hands over and rejoins as the backup; a host crashes",
+        description: "a primary hands over and exits; a new backup joins; a host crashes",
         quick: true,
         initial_state: InitialRoles::Pair,
         bounds: Bounds { joins: 1, handovers: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
