@@ -36,6 +36,9 @@ use pollux_arbiter::{
 use pollux_types::{Generation, Hint};
 use serde_json::{Value, json};
 
+/// This many reads of a claim fill several frames in each direction.
+const PADDING_READS: usize = 32;
+
 /// A store in etcd. It implements primary election (`Arbiter`) and `KvStore`.
 #[derive(Clone, Debug)]
 pub struct EtcdStore {
@@ -341,7 +344,10 @@ impl Arbiter for EtcdStore {
         let key = self.claim_key(&requested.vm, requested.generation);
         let predecessor = requested.generation.0.checked_sub(1).map(Generation);
         let predecessor = self.claim_key(&requested.vm, predecessor.unwrap_or(MAX_GENERATION));
-        let (_, found) = self.read(vec![get(&predecessor), get(&key)])?;
+        // A host whose link loses full frames could not serve, so it claims only after a read of several frames has failed.
+        let reads = vec![get(&predecessor), get(&key)];
+        let padded_reads = [reads.clone(), vec![get(&predecessor); PADDING_READS]].concat();
+        let (_, found) = self.read(padded_reads).or_else(|_| self.read(reads))?;
         let first = |index: usize| found.get(index).and_then(|found| found.first());
         if !has_predecessor(self.parse_claim(first(0))?.as_ref(), requested) {
             tracing::warn!(

@@ -24,6 +24,10 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Long enough for a slow sync on the witness's disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// More than a jumbo frame, and less than TCP's initial window (RFC 6928), so that it needs one round trip.
+const ECHO_BYTES: usize = 10_000;
+/// Several default failure timeouts.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sets up the client side of a witness connection, in plain text or with mutual authentication.
 pub trait Connector: Send + Sync + fmt::Debug {
@@ -250,7 +254,10 @@ impl Arbiter for WitnessClient {
     fn record_claim(&mut self, requested: &Claim) -> Result<Decision, WitnessError> {
         // A host that can send but not receive must not win. It would never learn of that, and the other replica would
         // halt. So the claim follows a request whose response has arrived.
-        self.get_claim(&requested.vm, requested.generation)?;
+        // A host whose link loses full frames could not serve either, so it claims only after a sound one has had its turn.
+        if self.call_with_timeout(&Request::Echo(vec![0; ECHO_BYTES]), ECHO_TIMEOUT).is_err() {
+            self.get_claim(&requested.vm, requested.generation)?;
+        }
         match self.call(&Request::Claim(encode(requested)))? {
             Response::Won => Ok(Decision::Won),
             Response::Lost { holder } => Ok(Decision::Lost { holder }),

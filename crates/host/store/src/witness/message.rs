@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 
 /// The first bytes in each direction. The last byte is the protocol version.
-pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x05";
+pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x06";
 /// Large enough for the old and new value of an entry, and their keys.
 pub const MAX_REQUEST_BYTES: usize = 2 * MAX_VALUE_BYTES + 4096;
 /// Large enough for a thousand entries of maximum size.
@@ -81,6 +81,8 @@ pub(super) enum Request {
     },
     /// Gives an empty store this ID.
     AdoptId([u8; 16]),
+    /// Returns the bytes, which shows that the path carries full frames in both directions.
+    Echo(Vec<u8>),
 }
 
 /// A response from the witness.
@@ -109,6 +111,7 @@ pub(super) enum Response {
         revision: u64,
     },
     Refused,
+    Echo(Vec<u8>),
 }
 
 /// Writes a frame.

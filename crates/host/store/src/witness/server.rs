@@ -201,6 +201,7 @@ fn response(store: &mut DirectoryStore, request: Request, grace: GracePeriod) ->
             store.probe(validated_name(&vm)?)?;
             Response::Done
         }
+        Request::Echo(bytes) => Response::Echo(bytes),
         Request::AdoptId(id) => {
             store.adopt_id(ArbiterId(id))?;
             Response::Done
