@@ -27,9 +27,10 @@ const RECOVERED_AFTER: u32 = 3;
 /// break longer than [`RECOVERED_AFTER`].
 const LIMITING_AFTER: u32 = 10;
 
-/// The average covers between half of this many requests and all of them, or about [`MAX_BUSY_TIME`].
+/// The average covers between half of this many requests and all of them.
 const MAX_SAMPLES: u32 = 64;
-const MAX_BUSY_TIME: Duration = Duration::from_secs(4);
+/// Two slow groups of this many requests in a row show that the disk has become slow, long before the average does.
+const GROUP_SIZE: u32 = 4;
 /// A longer time between two observations is a pause of the process, and says nothing about the disk.
 const MAX_OBSERVATION_INTERVAL: Duration = Duration::from_millis(100);
 /// A disk that is faster than this is reported as needing no time.
@@ -51,6 +52,9 @@ pub enum BackupPace {
 pub struct DiskTimer {
     busy_time: Duration,
     completions: u32,
+    /// The busy time of the incomplete group of requests, and of the two groups before it.
+    group_time: Duration,
+    last_groups: [Duration; 2],
     /// The time of the last observation, if a request was in progress then.
     busy_at: Option<HostTime>,
     reported: Duration,
@@ -61,7 +65,9 @@ impl DiskTimer {
     /// Records whether a request is in progress. Call this at the end of each iteration.
     pub fn observe(&mut self, now: HostTime, is_busy: bool) {
         if let Some(busy_at) = self.busy_at {
-            self.busy_time += now.since(busy_at).min(MAX_OBSERVATION_INTERVAL);
+            let elapsed = now.since(busy_at).min(MAX_OBSERVATION_INTERVAL);
+            self.busy_time += elapsed;
+            self.group_time += elapsed;
         }
         self.busy_at = is_busy.then_some(now);
     }
@@ -69,8 +75,11 @@ impl DiskTimer {
     /// Records that a request has completed.
     pub fn handle_completion(&mut self) {
         self.completions += 1;
-        let is_long = self.busy_time > MAX_BUSY_TIME && self.completions.is_multiple_of(2);
-        if self.completions >= MAX_SAMPLES || is_long {
+        if self.completions.is_multiple_of(GROUP_SIZE) {
+            self.last_groups = [self.last_groups[1], self.group_time];
+            self.group_time = Duration::ZERO;
+        }
+        if self.completions >= MAX_SAMPLES {
             self.completions /= 2;
             self.busy_time /= 2;
         }
@@ -81,7 +90,9 @@ impl DiskTimer {
         if now.since(self.reported_at) < REPORT_INTERVAL {
             return None;
         }
-        let mut latency = self.busy_time / self.completions.max(1);
+        let average = self.busy_time / self.completions.max(1);
+        let recent = self.last_groups[0].min(self.last_groups[1]) / GROUP_SIZE;
+        let mut latency = average.max(recent);
         if latency < MIN_REPORTED_LATENCY {
             latency = Duration::ZERO;
         }
@@ -126,6 +137,8 @@ pub(crate) struct ReplayBacklog {
     request_time: Duration,
     /// The requests that the backup has performed since the guest last got a completion.
     performed: u32,
+    /// When the guest was last entitled to a completion beyond the budget.
+    entitled_at: HostTime,
     over_bound: Option<Episode>,
     over_budget: Option<Episode>,
 }
@@ -151,6 +164,17 @@ impl ReplayBacklog {
             self.completions.pop_front();
             // A long time within the budget must not allow a burst beyond it.
             self.performed = (self.performed + 1).min(REQUESTS_PER_COMPLETION);
+        }
+    }
+
+    /// Assumes that the backup performs requests at its measured speed. One that installs a checkpoint reports its
+    /// progress only at the end.
+    pub(crate) fn estimate_progress(&mut self, now: HostTime) {
+        if now.since(self.entitled_at) >= self.request_time.saturating_mul(REQUESTS_PER_COMPLETION) {
+            self.performed = REQUESTS_PER_COMPLETION;
+        }
+        if self.performed == REQUESTS_PER_COMPLETION {
+            self.entitled_at = now;
         }
     }
 
@@ -264,6 +288,30 @@ mod tests {
             pair.run(5, 0);
             assert_eq!(pair.backlog.pace(BOUND), None, "{request_ms}");
         }
+    }
+
+    #[test]
+    fn guest_continues_while_a_long_checkpoint_is_installed() {
+        let mut backlog = ReplayBacklog::default();
+        for lsn in 0..1000 {
+            backlog.handle_completion(Lsn(lsn));
+        }
+        backlog.set_request_time(Duration::from_millis(25));
+        for now_ms in 0..1000 {
+            backlog.estimate_progress(HostTime(now_ms * 1_000_000));
+            if backlog.admits_completion(BUDGET) {
+                backlog.handle_completion(Lsn(1000));
+            }
+        }
+        assert_eq!(backlog.completions.len(), 1019);
+    }
+
+    #[test]
+    fn slowdown_is_known_after_a_few_requests() {
+        let mut pair = Pair::default();
+        pair.run(5, 1);
+        pair.run(1, 80);
+        assert!(pair.timer.reported >= Duration::from_millis(64), "{:?}", pair.timer.reported);
     }
 
     #[test]

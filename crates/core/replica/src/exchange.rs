@@ -30,6 +30,8 @@ pub(crate) const SMALL_CHECKPOINT: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExchangeAttempt {
     successor: PeerId,
+    /// Whether the exchange must fail if the successor cannot reach the other backup.
+    must_keep_other: bool,
     stage: Stage,
     stage_began_at: HostTime,
 }
@@ -68,8 +70,9 @@ impl ExchangeAttempt {
     /// Handles the result of [`HostIo::prepare_takeover`].
     pub(crate) fn handle_prepared(&mut self, now: HostTime, is_ready: bool, link: Option<LinkToken>) {
         let Stage::Preparing { other } = self.stage else { return };
-        let other = other.zip(link).map(|(id, link)| LinkedBackup { id, link });
-        self.stage = if is_ready { Stage::Approaching { other } } else { Stage::Refused };
+        let linked = other.zip(link).map(|(id, link)| LinkedBackup { id, link });
+        let would_lose_backup = self.must_keep_other && linked.is_none();
+        self.stage = if is_ready && !would_lose_backup { Stage::Approaching { other: linked } } else { Stage::Refused };
         self.stage_began_at = now;
     }
 
@@ -80,10 +83,18 @@ impl ExchangeAttempt {
 
 impl<M: Replayable> Active<M> {
     /// Asks the host of `successor` to show that it could take over.
-    pub(crate) fn begin_exchange(&mut self, io: &mut impl HostIo, now: HostTime, successor: PeerId) -> ExchangeAttempt {
+    pub(crate) fn begin_exchange(
+        &mut self,
+        io: &mut impl HostIo,
+        now: HostTime,
+        successor: PeerId,
+        cause: HandoverCause,
+    ) -> ExchangeAttempt {
         let other = self.protocol.backups().filter(|backup| *backup != successor).last();
         io.prepare_takeover(successor, other);
-        ExchangeAttempt { successor, stage: Stage::Preparing { other }, stage_began_at: now }
+        let is_sound = other.is_some_and(|other| !self.protocol.would_lose_network(Some(other)));
+        let must_keep_other = is_sound && matches!(cause, HandoverCause::Operator(_));
+        ExchangeAttempt { successor, must_keep_other, stage: Stage::Preparing { other }, stage_began_at: now }
     }
 
     pub(crate) fn advance_exchange(

@@ -143,7 +143,7 @@ impl<M: Replayable> Active<M> {
                 None
             }
             Method::Undecided if can_exchange => {
-                let attempt = self.begin_exchange(io, now, successor);
+                let attempt = self.begin_exchange(io, now, successor, cause);
                 self.handover.pending = Some(HandoverRequest { cause, method: Method::Exchange(attempt) });
                 None
             }

@@ -115,7 +115,7 @@ fn primary_keeps_running_and_keeps_a_backup_that_could_not_take_over() {
     for response in [Some(Event::TakeoverPrepared { is_ready: false, link: None }), None] {
         let [mut old, mut new] = preparing();
         old.run(response);
-        for _ in 0..100 {
+        for _ in 0..200 {
             exchange_messages(&mut old, &mut new);
         }
         old.run([PREPARED]);

@@ -21,7 +21,9 @@ pub(crate) struct Disk {
     pub(crate) fence: Fence,
     /// Lease from the newest loop iteration. It takes effect when that iteration ends.
     lease: HostTime,
-    pub(crate) fault: Option<(u64, DiskFault)>,
+    fault: Option<(u64, DiskFault)>,
+    /// A hang has been injected.
+    pub(crate) has_hung: bool,
     /// A request has failed.
     pub(crate) failed: bool,
     /// Offset and old contents of the second half of the write in progress. A power loss restores them.
@@ -37,6 +39,7 @@ impl Disk {
             fence: Fence::default(),
             lease: HostTime(u64::MAX),
             fault: None,
+            has_hung: false,
             failed: false,
             torn_write_undo: None,
         }
@@ -44,7 +47,7 @@ impl Disk {
 
     /// Resets the queue for a new process. Device faults and the failure flag persist.
     pub(crate) fn reset_for_new_process(&mut self) {
-        *self = Self { fault: self.fault, failed: self.failed, ..Self::new() };
+        *self = Self { fault: self.fault, has_hung: self.has_hung, failed: self.failed, ..Self::new() };
     }
 
     pub(crate) fn submit(&mut self, request: DiskRequest) {
@@ -129,9 +132,10 @@ impl Disk {
         self.fault.is_none_or(|(until_ns, fault)| now_ns >= until_ns || matches!(fault, DiskFault::Slow(_)))
     }
 
-    /// Returns whether a hang has been injected.
-    pub(crate) fn hangs(&self) -> bool {
-        matches!(self.fault, Some((_, DiskFault::Hangs)))
+    /// Replaces the current fault by one that lasts until `until_ns`.
+    pub(crate) fn inject(&mut self, until_ns: u64, fault: DiskFault) {
+        self.fault = Some((until_ns, fault));
+        self.has_hung |= fault == DiskFault::Hangs;
     }
 
     pub(crate) fn complete_request(&mut self) {

@@ -1,5 +1,5 @@
 //! The hosts' part in an exchange of roles: the successor's check of its disk and of the store, and the link between two
-//! backups, which nobody reads until its replica adopts it.
+//! backups, which is not read until its replica adopts it.
 
 use crate::fault::{Direction, HostId, host_of, peer_of};
 use crate::links::Connection;

@@ -99,7 +99,7 @@ impl Simulation {
             }
             K::ArbiterCut { host, for_ns, silent } => self.store.cut_until_ns[host] = (now + for_ns, silent),
             K::ArbiterDown { for_ns } => self.store.down_until_ns = now + for_ns,
-            K::Disk { host, for_ns, fault } => self.hosts[host].disk.fault = Some((now + for_ns, fault)),
+            K::Disk { host, for_ns, fault } => self.hosts[host].disk.inject(now + for_ns, fault),
             K::ClockJump { host, jump_ns } => {
                 self.hosts[host].clock.jump(now, jump_ns);
                 self.wake(host, now);

@@ -32,7 +32,7 @@ use crate::run::Stats;
 use crate::store::{ProcessId, SimStore};
 use crate::timeline::Timeline;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
-use pollux_protocol::{ClaimResult, Role};
+use pollux_protocol::{BackupPace, ClaimResult, Role};
 use pollux_replica::{DiskCompletion, Event, NextStep, Outcome, Replicator};
 use pollux_types::Generation;
 use std::collections::BTreeMap;
@@ -45,6 +45,8 @@ const FENCE_POLL_INTERVAL_NS: u64 = 5 * MS;
 const READBACK_TIMEOUT_NS: u64 = 1_500 * MS;
 /// Time allowed for the VM to get a backup after the faults stop.
 const REPROTECT_TIMEOUT_NS: u64 = 6_000 * MS;
+/// A backup that was reported as behind may replay for this long.
+const DRAIN_TIMEOUT_NS: u64 = 60_000 * MS;
 
 /// An entry in the event queue.
 #[derive(Debug)]
@@ -174,7 +176,7 @@ impl Simulation {
             clients,
             checks: Checkers {
                 digests: DigestChecker::new(!process_config.protocol().strategy.backup_executes()),
-                replay: ReplayChecker::new(plan.replay_bound_ns()),
+                replay: ReplayChecker::new(plan.replay_bound_ns(), plan.strategy.checkpoint_interval().is_some()),
                 ..Checkers::default()
             },
             timeline,
@@ -245,9 +247,11 @@ impl Simulation {
 
     /// Returns whether the run can stop.
     fn is_finished(&self) -> bool {
-        let since_ns = self.now - self.readback_start_ns();
+        let since_ns = self.now.saturating_sub(self.readback_start_ns().max(self.checks.replay.ended_at_ns));
         let is_done = self.clients.iter().all(|client| client.done);
-        if self.plan.has_spares() {
+        if self.hosts.iter().any(|host| host.state == ProcessState::Running(Role::Draining)) {
+            since_ns > DRAIN_TIMEOUT_NS
+        } else if self.plan.has_spares() {
             since_ns > REPROTECT_TIMEOUT_NS || is_done && self.is_protected()
         } else {
             since_ns > READBACK_TIMEOUT_NS || (is_done || !self.is_serving()) && !self.is_failing_over()
@@ -297,7 +301,7 @@ impl Simulation {
         }
         let waiting_client = self.clients.iter().find(|client| !client.done);
         match waiting_client {
-            Some(client) if self.is_serving() => {
+            Some(client) if self.is_serving() && !self.plan.has_no_sound_host() => {
                 let description =
                     format!("client {} is still waiting for a response to {:?}", client.id, client.last_op());
                 Err(Failure("the VM serves clients after the faults stop", description))
@@ -437,6 +441,10 @@ impl Simulation {
         let failure = io.failure.take();
         let status = replicator.status();
         let lease = io.lease_expiry;
+        if status.role == Role::Primary {
+            let is_behind = replicator.slow_backups().iter().any(|(_, pace)| *pace == BackupPace::Behind);
+            self.checks.replay.is_reported_behind = is_behind;
+        }
         let process = self.hosts[host_id].process_id(host_id);
         let host = &mut self.hosts[host_id];
         // A backup that has just taken over holds back the outputs that it must repeat until its next iteration.
@@ -492,7 +500,7 @@ impl Simulation {
             }
             let host_state = &self.hosts[host_id];
             let disk_failed = self.hosts.iter().any(|host| host.disk.failed);
-            let disk_hangs = host_state.disk.hangs();
+            let disk_hangs = host_state.disk.has_hung;
             let has_gap = self.links.has_gap_to(host_id);
             let vm_exited = !self.vm_running;
             // An iteration checks timeouts before it processes events.

@@ -191,7 +191,7 @@ impl Primary {
     /// Returns the successor once it has won. The caller must then continue with [`Backup::from_primary`], or halt.
     #[must_use]
     pub fn new_primary(&self) -> Option<&Successor> {
-        self.successor.as_ref().filter(|_| matches!(self.state, State::Halted))
+        if matches!(self.state, State::Halted) { self.successor.as_ref() } else { None }
     }
 
     /// Removes the outputs that this replica has not released, oldest first.

@@ -47,8 +47,17 @@ impl Primary {
         let allowance = self.replay_allowance();
         let budget = self.disk_budget();
         let mut largest_lag = Duration::ZERO;
+        let least_executed = self.peers.iter().map(|peer| peer.executed_lsn).min();
         for peer in &mut self.peers {
-            let lag = checkpoint_lag.unwrap_or_else(|| peer.lag(now, time));
+            if checkpoint_lag.is_some() {
+                peer.replay.estimate_progress(now);
+            }
+            let lag = match checkpoint_lag {
+                None => peer.lag(now, time),
+                Some(lag) if Some(peer.executed_lsn) == least_executed => lag,
+                // It has installed the checkpoint, and waits for the other backup.
+                Some(_) => Duration::ZERO,
+            };
             let disk_time = peer.replay.disk_time();
             let excess = lag.max(disk_time.saturating_sub(allowance));
             peer.replay.observe(now, excess, disk_time > budget, self.config.max_replay);

@@ -8,13 +8,18 @@ use pollux_replica::ReplicaEvent;
 pub(crate) struct ReplayChecker {
     /// `None` if the plan has faults that may delay a replay while it runs.
     pub(crate) bound_ns: Option<u64>,
+    /// Whether the primary's last verdict was that its backup is behind, so that the workload was not `protected`.
+    pub(crate) is_reported_behind: bool,
+    /// Whether the backup uses its disk only for checkpoints. A long backlog can then precede the first measurement.
+    pub(crate) uses_checkpoints: bool,
     won_at_ns: u64,
+    pub(crate) ended_at_ns: u64,
     pub(crate) checked: u64,
 }
 
 impl ReplayChecker {
-    pub(crate) fn new(bound_ns: Option<u64>) -> Self {
-        Self { bound_ns, ..Self::default() }
+    pub(crate) fn new(bound_ns: Option<u64>, uses_checkpoints: bool) -> Self {
+        Self { bound_ns, uses_checkpoints, ..Self::default() }
     }
 
     pub(crate) fn handle_event(&mut self, now_ns: u64, event: &ReplicaEvent) -> Result<(), Failure> {
@@ -22,6 +27,10 @@ impl ReplayChecker {
         match event {
             ReplicaEvent::ClaimWon(_) => self.won_at_ns = now_ns,
             ReplicaEvent::TookOver(_) => {
+                self.ended_at_ns = now_ns;
+                if self.uses_checkpoints && self.is_reported_behind {
+                    return Ok(());
+                }
                 self.checked += 1;
                 let replay_ns = now_ns - self.won_at_ns;
                 if replay_ns > bound_ns {

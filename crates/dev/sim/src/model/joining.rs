@@ -93,7 +93,7 @@ impl ModelState {
     pub(super) fn replaced_backup(&self, host: usize) -> Option<usize> {
         let backups = self.hosts[host].backup_hosts();
         let is_replaced = self.budget.allow_replacement && backups.len() > self.budget.wanted_backups;
-        backups.first().copied().filter(|_| is_replaced && self.hosts[host].has_role(Role::Primary))
+        if is_replaced && self.hosts[host].has_role(Role::Primary) { backups.first().copied() } else { None }
     }
 
     pub(super) fn dismiss_replaced_backup(&mut self, host: usize) {

@@ -10,7 +10,8 @@ use pollux_types::nanos;
 const HALF_BROKEN_PERMILLE: u64 = 200;
 /// Share of those in which the backup's disk is slow for good, and the primary then crashes.
 const SLOW_BACKUP_PERMILLE: u64 = 250;
-const SLOW_BACKUP_CRASH_NS: u64 = 1_500 * MS;
+/// By then the primary has had the time to judge its backup.
+const SLOW_BACKUP_CRASH_NS: u64 = 3_000 * MS;
 
 impl Plan {
     pub(super) fn add_half_broken_host(&mut self) {
@@ -42,11 +43,23 @@ impl Plan {
         self.faults.clear();
         self.shared_disk = false;
         self.think_time_ns = 5 * MS;
+        self.faults_end_ns = SLOW_BACKUP_CRASH_NS + 300 * MS;
         self.send_window_bytes = 64 << 20;
         let fault = DiskFault::Slow(random.between(2 * MS, self.failure_timeout_ns / 10));
         self.add(random.between(MS, 100 * MS), FaultKind::Disk { host: self.pair.backup, for_ns: FOREVER_NS, fault });
         let crash = FaultKind::Crash { host: self.pair.primary, effects: 0, power_loss: true, restart_ns: None };
         self.add(SLOW_BACKUP_CRASH_NS, crash);
+    }
+
+    /// Returns whether one host of two loses the client network for good, and a host has another fault as well. The replica
+    /// that remains may then be the one that no client reaches.
+    pub(crate) fn has_no_sound_host(&self) -> bool {
+        let any_fault = |matches: fn(&FaultKind) -> bool| self.real_faults().any(matches);
+        let loses_clients = any_fault(|kind| matches!(kind, FaultKind::ClientNetworkCut { for_ns: FOREVER_NS, .. }));
+        let is_half_broken = any_fault(|kind| {
+            matches!(kind, FaultKind::Disk { .. } | FaultKind::Cut { .. } | FaultKind::LoseLargeFrames { .. })
+        });
+        !self.has_spares() && loses_clients && is_half_broken
     }
 
     /// Returns the setting [`pollux_protocol::ProtocolConfig::max_replay`].
