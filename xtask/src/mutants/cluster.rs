@@ -20,13 +20,12 @@ const LINEAGE: &str = "crates/core/cluster/src/lineage.rs";
 const QUERIES: &str = "crates/core/cluster/src/volumes/queries.rs";
 const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
 const UPKEEP: &str = "crates/core/cluster/src/volumes/upkeep.rs";
-const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
 const SEEN: &str = "crates/core/cluster/src/seen.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 60] = [
+pub(super) const MUTANTS: [Mutant; 63] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",

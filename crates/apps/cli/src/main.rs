@@ -251,7 +251,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     match command {
         Command::Run(args) => return run::run(*args, global),
-        Command::HistoryWriter => Ok(pollux_vmm::history::writer_process::run()?),
+        Command::HistoryWriter => Ok(pollux_vmm::history::run_writer_process()?),
         Command::Replica { file, cgroup } => return replica::run(&file, cgroup.as_deref()),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {

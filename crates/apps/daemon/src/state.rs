@@ -74,9 +74,16 @@ impl Inner {
         evidence
     }
 
-    /// Returns why this host is faulty. That needs neither the store nor the reconcile loop.
+    /// Returns why this host is faulty. That needs neither the store nor the reconcile loop, unless it hears no other host.
     pub(crate) fn own_defect(&self, local_host: &HostName) -> Option<Defect> {
-        self.evidence(local_host).judge(local_host).defect()
+        let mut evidence = self.evidence(local_host);
+        if self.snapshot.error.is_none() {
+            let view = &self.snapshot.view;
+            for (host, report) in view.reports.iter().filter(|(host, _)| view.is_alive(host)) {
+                evidence.0.entry(host.clone()).or_insert_with(|| report.evidence.clone());
+            }
+        }
+        evidence.judge(local_host).defect()
     }
 
     pub(crate) fn is_disk_hung(&self) -> bool {

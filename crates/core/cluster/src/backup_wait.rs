@@ -7,7 +7,6 @@
 
 use crate::desired::{Event, EventKind, WorkloadState};
 use crate::phase::{BackupWait, Phase};
-use crate::placement::{RejectReason, Replicas, choose_host};
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
 use crate::report::ReplicaState;
 use crate::view::{ClusterView, PrimaryInfo};
@@ -16,21 +15,6 @@ use core::time::Duration;
 
 /// How long a start waits for a backup, unless it is the workload's first.
 pub const MAX_BACKUP_WAIT: Duration = Duration::from_secs(5);
-
-impl ClusterView {
-    /// Returns whether a backup of `workload` is being created, or is about to be.
-    pub(crate) fn is_backup_expected(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> bool {
-        if primary.is_cloning || workload.pending_backup().is_some() {
-            return true;
-        }
-        match choose_host(self, workload, Replicas { primary_host: primary.host, replaced: None }) {
-            Ok(_) => true,
-            Err(reasons) => {
-                reasons.iter().any(|(_, reason)| matches!(reason, RejectReason::Busy | RejectReason::HasProcess))
-            }
-        }
-    }
-}
 
 impl Reconciler {
     /// Returns the step that ends the wait of the local `primary` for its first backup, if that is due.
@@ -58,7 +42,7 @@ impl Reconciler {
             _ => Duration::ZERO,
         };
         let waited = self.elapsed(workload, Timer::BackupAwaited, number);
-        let cause = if !view.is_backup_expected(workload, primary) {
+        let cause = if !view.is_backup_expected(workload, primary, None) {
             "no host is eligible for one"
         } else if waited.saturating_add(clone_left) > MAX_BACKUP_WAIT {
             "the backup is not ready yet"

@@ -37,6 +37,8 @@ const FAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const FAULT_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a host whose backup was too slow does not replace another slow backup.
 pub const SLOW_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// A handover keeps the successor and one other backup. With more, the reconciler first chooses the one to release.
+const MAX_BACKUPS_IN_HANDOVER: usize = 2;
 /// A running primary moves to a host that has this many primaries fewer, and has been up for this long.
 pub const BALANCE_DIFFERENCE: u64 = 4;
 const BALANCE_UPTIME: Duration = Duration::from_secs(60);
@@ -169,10 +171,13 @@ impl ClusterView {
         primary: PrimaryInfo<'_>,
         replaced: Option<&HostName>,
     ) -> bool {
+        if primary.is_cloning || workload.pending_backup().is_some() {
+            return true;
+        }
         let is_transient = |reason: &RejectReason| matches!(reason, RejectReason::Busy | RejectReason::HasProcess);
         match choose_host(self, workload, Replicas { primary_host: primary.host, replaced }) {
             Ok(_) => true,
-            Err(reasons) => workload.pending_backup().is_some() || reasons.iter().any(|(_, why)| is_transient(why)),
+            Err(reasons) => reasons.iter().any(|(_, why)| is_transient(why)),
         }
     }
 }
@@ -226,7 +231,9 @@ impl Reconciler {
                 _ => self.advance_backup(view, workload, primary, pending),
             };
         }
-        if let Some(successor) = successor {
+        if let Some(successor) = successor
+            && primary.backups.len() <= MAX_BACKUPS_IN_HANDOVER
+        {
             return self.hand_over(workload, successor);
         }
         if primary.backups.len() > wanted {

@@ -195,7 +195,7 @@ impl ClusterView {
             return fault;
         }
         if self.hosts_accepting_clients(workload).is_some_and(|hosts| hosts.is_empty()) {
-            let cause = "new clients of its published ports are refused: every host that is up is being drained";
+            let cause = "new clients of its published ports are refused: every host that is up is drained or faulty";
             return new_diagnosis(State::Degraded, cause, UNDO_DRAIN_HINT);
         }
         if let Some(lost) = self.lost_attachment(workload) {
@@ -240,15 +240,18 @@ impl ClusterView {
 
     /// Returns the hosts that accept new clients of the workload's published ports, if it has any.
     fn hosts_accepting_clients(&self, workload: &WorkloadState) -> Option<Vec<&HostName>> {
-        let accepting = self.alive.iter().filter(|host| !self.is_draining(host));
+        // A full disk does not fail the readiness check.
+        let is_ready = |host: &&HostName| matches!(self.host_defect(host), None | Some(Defect::DiskFull));
+        let accepting = self.alive.iter().filter(|host| !self.is_draining(host)).filter(is_ready);
         workload.requirements.has_published_ports.then(|| accepting.collect())
     }
 
     /// Reports a host without which no other would accept clients.
     fn diagnose_gateways(&self, workload: &WorkloadState) -> Option<Diagnosis> {
         let [only] = self.hosts_accepting_clients(workload)?[..] else { return None };
-        let cause =
-            format!("after the loss of {only}, new clients would be refused: the other hosts are drained or down");
+        let cause = format!(
+            "after the loss of {only}, new clients would be refused: the other hosts are drained, faulty or down"
+        );
         degraded(cause, UNDO_DRAIN_HINT)
     }
 

@@ -40,14 +40,10 @@ impl FinalDisks {
 }
 
 impl ClusterView {
-    /// Returns whether `host` is up, and can write its disk.
+    /// Returns whether `host` is up, and not faulty.
     #[must_use]
     pub fn can_start_on(&self, host: &HostName) -> bool {
-        self.is_member_up(host) && !self.has_failed_disk(host)
-    }
-
-    fn has_failed_disk(&self, host: &HostName) -> bool {
-        self.reports.get(host).is_some_and(|report| report.is_disk_full)
+        self.is_member_up(host) && self.host_defect(host).is_none()
     }
 
     /// Returns whether the holder of `claim` is a new primary that has executed nothing, because it still waits for its

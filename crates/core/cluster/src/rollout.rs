@@ -167,7 +167,7 @@ impl Reconciler {
         let lacks_backup = requirements.backups > 0
             && primary.backups.is_empty()
             && earlier_hosts.any(|host| host != primary.host && view.can_start_on(host) && !view.is_draining(host));
-        let is_refused = lacks_backup && !view.is_backup_expected(workload, primary);
+        let is_refused = lacks_backup && !view.is_backup_expected(workload, primary, None);
         if diagnosis.state != State::Blocked && !is_refused {
             self.stop_timer(workload, Timer::Blocked);
         } else if self.elapsed(workload, Timer::Blocked, number) > BLOCKED_TIMEOUT {

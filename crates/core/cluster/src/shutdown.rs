@@ -59,6 +59,7 @@ impl ClusterView {
             Some(ReplicaState::Primary { .. }) => true,
             Some(ReplicaState::Backup { .. }) => false,
             Some(ReplicaState::TakingOver { .. }) => return Departure::Moving,
+            Some(ReplicaState::Unresponsive) => return Departure::Blocked("its replica does not respond".into()),
             _ => return Departure::Done,
         };
         let is_working = |other: &HostName| self.is_alive(other) && !self.reports[other].is_shutting_down;
@@ -92,11 +93,10 @@ impl ClusterView {
         let Err(reasons) = choose_host(self, workload, Replicas { primary_host: primary.host, replaced }) else {
             return Departure::Moving;
         };
-        // Without a backup, the workload would stop. That is worth waiting for further attempts.
         let would_stop = is_primary && workload.requirements.backups > 0;
         let may_become_eligible = reasons.iter().any(|(_, reason)| match reason {
-            RejectReason::Busy => true,
-            RejectReason::Failed(_) | RejectReason::HasProcess => would_stop || waited < RETURN_TIMEOUT,
+            RejectReason::Busy | RejectReason::Failed(_) => true,
+            RejectReason::HasProcess => would_stop || waited < RETURN_TIMEOUT,
             RejectReason::Down => would_stop && waited < RETURN_TIMEOUT,
             _ => false,
         });

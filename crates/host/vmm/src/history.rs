@@ -23,7 +23,7 @@ mod retention;
 pub(crate) mod schedule;
 pub mod snapshot;
 pub mod space;
-pub mod writer_process;
+mod writer_process;
 
 use crate::host_io::SystemIo;
 use crate::host_io::recorder::Recorder;
@@ -41,6 +41,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
+use writer_process::{Job, read_line};
 
 /// Time spent on a snapshot per iteration of the replication loop.
 const TIME_BUDGET: Duration = Duration::from_micros(50);
@@ -435,6 +436,23 @@ impl HistoryDir {
             }
         }
     }
+}
+
+/// Runs the job on the standard input, as the process `pollux history-writer`. Fails if the input is malformed.
+pub fn run_writer_process() -> io::Result<()> {
+    let mut input = io::stdin().lock();
+    match read_line(&mut input)? {
+        Some(Job::Recording) => {
+            let Some(job) = read_line(&mut input)? else { return Ok(()) };
+            recording_file::serve(&job, &mut input, &mut io::stdout());
+        }
+        Some(Job::Schedule) => {
+            let Some(schedule) = read_line(&mut input)? else { return Ok(()) };
+            schedule::serve(schedule, &mut input, &mut io::stdout())?;
+        }
+        None => {}
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@
 //!  daemon.sock   the socket of the daemon
 //! ```
 
-use crate::host::disk_probe::PROBE_INTERVAL;
 use crate::store::record_key::RecordKey;
 use pollux_api::spec::{Bind, Container, HostFiles, InterfaceAddress, Machine, Native, Volume, normalize_target};
 use pollux_api::{ByteSize, Error, ErrorCode, Spec, paths};
@@ -31,6 +30,9 @@ use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The default pause between two probes of the disk.
+const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum length of the state directory's path. A socket path has at most 107 bytes, and must also fit a workload's
 /// name.
@@ -113,7 +115,8 @@ struct StoredConfig<'a> {
 
 impl Config {
     pub(crate) fn disk_probe_interval(&self) -> Option<Duration> {
-        Some(self.disk_probe_interval_ms.map_or(PROBE_INTERVAL, Duration::from_millis)).filter(|pause| !pause.is_zero())
+        Some(self.disk_probe_interval_ms.map_or(DISK_PROBE_INTERVAL, Duration::from_millis))
+            .filter(|pause| !pause.is_zero())
     }
 
     /// Adds [`Config::mounts`] to the specification of a replica.

@@ -8,8 +8,6 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::{Duration, Instant};
 
-/// The default pause between two probes.
-pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// A disk hangs if a probe takes longer.
 pub(crate) const HUNG_TIMEOUT: Duration = Duration::from_secs(8);
 /// A probe that takes longer is slow.

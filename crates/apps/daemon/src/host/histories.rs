@@ -6,10 +6,9 @@
 //! Invariant: neither the reconciler nor this thread waits for another file system.
 
 use crate::host::config::HostDir;
-use crate::host::space::HostSpace;
-use pollux_cluster::WorkloadName;
+use crate::host::space::{HostSpace, LocalHistories};
 use pollux_vmm::history::space::{FreeSpace, list_parts, make_room, total_bytes};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,34 +17,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The replicas learn of the promised space in steps of this size.
-const RESERVE_STEP_BYTES: u64 = 8 << 20;
-
-/// The histories on the host's own file system, at the last check.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct LocalHistories {
-    workloads: BTreeSet<WorkloadName>,
-    promised_bytes: u64,
-    history_bytes: u64,
-    free_bytes: u64,
-}
-
-impl LocalHistories {
-    /// Returns the space that the history of `workload` must leave free.
-    pub(crate) fn reserved_bytes(&self, workload: &WorkloadName) -> u64 {
-        if self.workloads.contains(workload) {
-            self.promised_bytes.div_ceil(RESERVE_STEP_BYTES).saturating_mul(RESERVE_STEP_BYTES)
-        } else {
-            0
-        }
-    }
-
-    /// Returns the space that can be promised if `free_bytes` are free now: histories give way.
-    pub(crate) fn available_bytes(&self, free_bytes: u64) -> u64 {
-        // A part that was removed since the check must not count twice.
-        free_bytes.min(self.free_bytes).saturating_add(self.history_bytes).max(free_bytes)
-    }
-}
 
 /// Where a history's directory is.
 enum Location {
@@ -130,16 +101,5 @@ impl Cleaner {
             tracing::warn!(freed_bytes, "removed the oldest data of histories, because the host needs the space");
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn space_of_histories_can_be_promised_once() {
-        let histories = LocalHistories { history_bytes: 500, free_bytes: 100, ..LocalHistories::default() };
-        assert_eq!([40, 100, 400, 700].map(|free_bytes| histories.available_bytes(free_bytes)), [540, 600, 600, 700]);
     }
 }

@@ -4,7 +4,6 @@
 //! lock is held only while local files are read, so no thread waits for the holder of a reservation.
 
 use crate::host::config::HostDir;
-use crate::host::histories::LocalHistories;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::spec::{MachineKind, Volume};
 use pollux_api::{Error, ErrorCode};
@@ -12,7 +11,7 @@ use pollux_cluster::space::{Budget, Promise, VolumeCapacity, bytes_for_backup, v
 use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadName};
 use pollux_storage::volume::read_capacity;
 use pollux_vmm::ErrorExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -101,6 +100,35 @@ pub(crate) struct Reservation {
 
 fn reserved_bytes(granted: &[Weak<SpaceRequest>]) -> u64 {
     granted.iter().filter_map(Weak::upgrade).map(|request| request.outstanding_bytes()).fold(0, u64::saturating_add)
+}
+
+/// The replicas learn of the promised space in steps of this size.
+const RESERVE_STEP_BYTES: u64 = 8 << 20;
+
+/// The histories on the host's own file system, at the last check.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalHistories {
+    pub(super) workloads: BTreeSet<WorkloadName>,
+    pub(super) promised_bytes: u64,
+    pub(super) history_bytes: u64,
+    pub(super) free_bytes: u64,
+}
+
+impl LocalHistories {
+    /// Returns the space that the history of `workload` must leave free.
+    pub(crate) fn reserved_bytes(&self, workload: &WorkloadName) -> u64 {
+        if self.workloads.contains(workload) {
+            self.promised_bytes.div_ceil(RESERVE_STEP_BYTES).saturating_mul(RESERVE_STEP_BYTES)
+        } else {
+            0
+        }
+    }
+
+    /// Returns the space that can be promised if `free_bytes` are free now: histories give way.
+    pub(crate) fn available_bytes(&self, free_bytes: u64) -> u64 {
+        // A part that was removed since the check must not count twice.
+        free_bytes.min(self.free_bytes).saturating_add(self.history_bytes).max(free_bytes)
+    }
 }
 
 #[derive(Debug)]
@@ -340,5 +368,11 @@ mod tests {
         file.prepare_write(bytes).expect("the space is free");
         file.prepare_write(1).expect("this write fits, although the preferred reservation does not");
         assert_eq!(file.prepare_write(bytes).expect_err("the space is used up").code, ErrorCode::NoSpace);
+    }
+
+    #[test]
+    fn space_of_histories_can_be_promised_once() {
+        let histories = LocalHistories { history_bytes: 500, free_bytes: 100, ..LocalHistories::default() };
+        assert_eq!([40, 100, 400, 700].map(|free_bytes| histories.available_bytes(free_bytes)), [540, 600, 600, 700]);
     }
 }

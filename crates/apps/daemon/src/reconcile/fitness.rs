@@ -57,7 +57,7 @@ fn inform_replicas(local_host: &HostName, dir: &HostDir, state: &SharedState) ->
     let mut uninformed = BTreeSet::from_iter(dir.list_workloads().unwrap_or_default());
     loop {
         let evidence = state.lock().evidence(local_host);
-        let defect = evidence.judge(local_host).defect();
+        let defect = state.lock().own_defect(local_host);
         if evidence != last_evidence {
             last_evidence = evidence;
             state.notify_store_changed();

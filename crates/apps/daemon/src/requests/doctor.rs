@@ -74,6 +74,20 @@ fn check_cgroup(has_cpu_quota: bool) -> Check {
     failed("cgroup", result, detail, "run the daemon with the packaged unit, under systemd 254 or later")
 }
 
+/// Warns of the replicas on this host that were started before an upgrade. A switchover does not replace their processes.
+fn check_replica_versions(dir: &HostDir) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for name in dir.list_workloads().unwrap_or_default() {
+        let Ok(status) = dir.replica(&name).status() else { continue };
+        if status.version != env!("CARGO_PKG_VERSION") {
+            let detail = format!("the replica of {name} on this host still runs version {}", status.version);
+            let hint = "drain this host, or run `pollux serve daemon --shutdown` and start the daemon again";
+            checks.push(failed("version", CheckResult::Warning, detail, hint));
+        }
+    }
+    checks
+}
+
 impl<S: Store> Handler<S> {
     pub(crate) fn check_cluster(&mut self) -> Vec<Check> {
         let network_checks =
@@ -86,6 +100,7 @@ impl<S: Store> Handler<S> {
         checks.push(check_cgroup(snapshot.records.known_workloads().any(|record| record.spec.has_cpu_quota())));
         checks.extend(self.check_hosts(&view));
         checks.extend(check_cpus(&view));
+        checks.extend(check_replica_versions(&self.dir));
         if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
             checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
                 let hint = "give its daemon access to /dev/kvm, and restart the daemon";

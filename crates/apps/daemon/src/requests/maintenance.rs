@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a shutdown waits for a store that fails. Without it no replica can move, but it may be electing a leader.
 const STORE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a move that was in progress must stay blocked before it is given up. A busy host may miss a few heartbeats.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the state of a move that is in progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a replica may take to exit, in addition to its workload's stop timeout.
@@ -69,12 +71,20 @@ impl<S: Store> Handler<S> {
         let mut read_at = started;
         let mut shown = String::new();
         let mut shown_at = None::<Instant>;
+        let mut moving_at = None::<Instant>;
         while started.elapsed() < timeout {
             let snapshot = self.shared.wait_fresh_or_stale();
             let view = &snapshot.view;
             let Some(name) = view.delays_shutdown(&self.config.name, started.elapsed()) else {
-                return self.show_losses(view, started, "");
+                let is_done = |workload| view.departure(workload, &self.config.name, timeout) == Departure::Done;
+                let may_resume = moving_at.is_some_and(|at| at.elapsed() < BLOCKED_TIMEOUT);
+                if view.workloads.values().all(is_done) || !may_resume {
+                    return self.show_losses(view, started, "");
+                }
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
             };
+            moving_at = Some(Instant::now());
             match &snapshot.error {
                 None => read_at = Instant::now(),
                 Some(_) if self.shared.lock().is_disk_hung() => {

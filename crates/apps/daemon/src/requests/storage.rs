@@ -13,7 +13,8 @@ use pollux_api::{
     ChunkReader, ChunkWriter, Error, ErrorCode, Request, Response, StorageRequest, VolumeRequest, receive_file,
     send_file, wire,
 };
-use pollux_cluster::{ClusterView, DesiredState, HostName};
+use pollux_cluster::{ClusterView, DesiredState, DiskVersion, HostName};
+use pollux_storage::label;
 use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
 use pollux_vmm::ErrorExt;
 use pollux_vmm::history::restore::cluster;
@@ -146,12 +147,15 @@ impl<S: Store> Handler<S> {
     /// the workload continue from a copy without the change.
     fn wait_until_recorded(&mut self, name: &str, slot: u8, image: &Path) -> Result<()> {
         let commit = Volume::open(image)?.commit_number();
+        // An imported image has a branch of its own, and may have fewer commits than the one that it replaces.
+        let branch = label::read(image)?.map(|label| label.lineage.branch).unwrap_or_default();
+        let has_change = |version: &DiskVersion| version.lineage.branch == branch && version.commit >= commit;
         let started = Instant::now();
         loop {
             let snapshot = self.shared.wait_fresh()?;
             let attachment = find_record(&snapshot, name)?.state.attached.get(usize::from(slot));
             let volume = attachment.and_then(|attachment| snapshot.view.volumes.get(&attachment.name));
-            if volume.is_some_and(|volume| volume.content.version.commit >= commit) {
+            if volume.is_some_and(|volume| has_change(&volume.content.version)) {
                 return Ok(());
             }
             if started.elapsed() > RECORD_TIMEOUT {

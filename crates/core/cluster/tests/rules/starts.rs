@@ -1,6 +1,7 @@
 //! One failure during a start, a restart or a change costs no more than the two apart.
 
 use super::*;
+use world::HostTrouble;
 
 const HOSTS: [(&str, Option<&str>); 3] = [("a", None), ("b", None), ("c", None)];
 
@@ -94,8 +95,11 @@ fn restart_survives_the_loss_of_the_primary_once_the_end_of_its_run_is_recorded(
 
 #[test]
 fn start_continues_from_an_equal_copy() {
-    let faults: [fn(&mut SimCluster); 4] = [
+    let faults: [fn(&mut SimCluster); 7] = [
         |cluster| cluster.kill_host("a"),
+        |cluster| cluster.set_trouble("a", Some(HostTrouble::ReadOnlyDisk)),
+        |cluster| cluster.set_trouble("a", Some(HostTrouble::HungDisk)),
+        |cluster| cluster.set_trouble("a", Some(HostTrouble::DropsLargeFrames)),
         |cluster| cluster.host_mut("a").is_disk_full = true,
         |cluster| {
             cluster.lose_disk("a");

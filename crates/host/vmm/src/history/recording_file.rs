@@ -81,7 +81,7 @@ pub(super) fn forward(
     progress: &Progress,
     status: &SharedStatus,
 ) -> io::Result<()> {
-    let spawned = WriterProcess::spawn(&Job::Recording(job));
+    let spawned = WriterProcess::spawn(Job::Recording, &job);
     let WriterProcess { mut child, mut input, mut output } =
         spawned.inspect_err(|error| progress.fail(format!("cannot start its writer: {error}")))?;
     let result = std::thread::scope(|scope| {

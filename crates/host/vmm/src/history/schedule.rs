@@ -11,7 +11,7 @@ use crate::hints::{ErrorExt, error_line};
 use crate::history::restore::cluster::ClusterHistory;
 use crate::history::restore::spans::read_index;
 use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};
-use crate::history::space::{self, HistorySpace, Part};
+use crate::history::space::{self, HistorySpace, Part, SNAPSHOT_SUFFIX, TIME_DIGITS, scheduled_time};
 use crate::history::writer_process::{Job, WriterProcess, read_line, write_line};
 use crate::history::{parse_name, recordings, retention};
 use crate::host_settings::HostSettings;
@@ -37,15 +37,6 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const FIRST_COPY_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// A new backup lets the primary take its snapshot first.
 const BACKUP_DELAY: Duration = Duration::from_secs(2);
-const SUFFIX: &str = ".snapshot";
-/// The digits of the milliseconds since the Unix epoch, from the year 2001 to 2286.
-const TIME_DIGITS: usize = 13;
-
-/// Returns the time in the name of a scheduled snapshot. A user's own may have a date or a counter in that place.
-pub(super) fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
-    let digits = name.strip_prefix(workload)?.strip_prefix('.')?.strip_suffix(SUFFIX)?;
-    if digits.len() == TIME_DIGITS { digits.parse().ok() } else { None }
-}
 
 /// Returns the scheduled snapshots in `directory` by their times. A directory that cannot be read has none.
 fn list_scheduled(directory: &Path, workload: &str) -> BTreeMap<u64, PathBuf> {
@@ -128,7 +119,7 @@ struct ScheduleState {
 
 /// Runs the schedule's process until it fails.
 fn exchange_states(schedule: &Schedule, shared: &SharedStatus) -> io::Result<std::convert::Infallible> {
-    let WriterProcess { mut child, mut input, mut output } = WriterProcess::spawn(&Job::Schedule(schedule.clone()))?;
+    let WriterProcess { mut child, mut input, mut output } = WriterProcess::spawn(Job::Schedule, &schedule)?;
     let error = loop {
         let status = shared.report();
         let replica = ReplicaState {
@@ -328,7 +319,7 @@ impl Schedule {
         min_bytes: &mut u64,
     ) -> Result<SnapshotIndex, Error> {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let directory = self.history.dir.join(format!("{}.{time_ms:0TIME_DIGITS$}{SUFFIX}", self.workload));
+        let directory = self.history.dir.join(format!("{}.{time_ms:0TIME_DIGITS$}{SNAPSHOT_SUFFIX}", self.workload));
         let route = match &self.host_dir {
             Some(host_dir) if is_backup => PrimaryRoute::Daemon { host_dir },
             _ => PrimaryRoute::Socket { path: &self.socket, trust_dir: self.trust.as_deref() },

@@ -7,12 +7,21 @@
 //! data goes first.
 
 use super::parse_name;
-use super::schedule::scheduled_time;
 use super::snapshot::INDEX_FILE;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
+
+pub(super) const SNAPSHOT_SUFFIX: &str = ".snapshot";
+/// The digits of the milliseconds since the Unix epoch, from the year 2001 to 2286.
+pub(super) const TIME_DIGITS: usize = 13;
+
+/// Returns the time in the name of a scheduled snapshot. A user's own may have a date or a counter in that place.
+pub(super) fn scheduled_time(workload: &str, name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(workload)?.strip_prefix('.')?.strip_suffix(SNAPSHOT_SUFFIX)?;
+    if digits.len() == TIME_DIGITS { digits.parse().ok() } else { None }
+}
 
 /// A history leaves a tenth of its file system free, within these bounds.
 const MIN_MARGIN_BYTES: u64 = 128 << 20;

@@ -5,18 +5,17 @@
 //!
 //! A process gets its [`Job`] as the first line of its standard input, and exits when that input ends.
 
-use super::recording_file::{self, RecordingJob};
-use super::schedule::{self, Schedule};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-#[derive(Debug, Serialize, Deserialize)]
+/// What a process writes. It is the first line of its input, and the settings are the second.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum Job {
-    Recording(RecordingJob),
-    Schedule(Schedule),
+    Recording,
+    Schedule,
 }
 
 /// The replica's end of a process.
@@ -27,27 +26,17 @@ pub(super) struct WriterProcess {
 }
 
 impl WriterProcess {
-    pub(super) fn spawn(job: &Job) -> io::Result<Self> {
+    pub(super) fn spawn(job: Job, settings: &impl Serialize) -> io::Result<Self> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("pollux").arg("history-writer").stdin(Stdio::piped()).stdout(Stdio::piped());
         // A signal from the terminal must not end the process before the replica has sent its last records.
         let mut child = command.process_group(0).spawn()?;
         let mut input = child.stdin.take().expect("the input is a pipe");
         let output = BufReader::new(child.stdout.take().expect("the output is a pipe"));
-        write_line(&mut input, job)?;
+        write_line(&mut input, &job)?;
+        write_line(&mut input, settings)?;
         Ok(Self { child, input, output })
     }
-}
-
-/// Runs the job on the standard input.
-pub fn run() -> io::Result<()> {
-    let mut input = io::stdin().lock();
-    match read_line(&mut input)? {
-        Some(Job::Recording(job)) => recording_file::serve(&job, &mut input, &mut io::stdout()),
-        Some(Job::Schedule(job)) => schedule::serve(job, &mut input, &mut io::stdout())?,
-        None => {}
-    }
-    Ok(())
 }
 
 pub(super) fn write_line(output: &mut impl Write, value: &impl Serialize) -> io::Result<()> {

@@ -85,7 +85,9 @@ impl SystemIo {
         let run = move || {
             let refusal = check.run().err();
             let mut link = None;
-            if let Some(other) = other.filter(|_| refusal.is_none()) {
+            if let Some(other) = other
+                && refusal.is_none()
+            {
                 match spare_links.open(&other, &policy) {
                     Ok(token) => link = Some(token),
                     Err(error) => tracing::warn!(other, error = %error_line(&error), "cannot reach the other backup"),
