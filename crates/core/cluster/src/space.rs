@@ -7,7 +7,7 @@
 //!   directions. Space that is freed therefore becomes free again.
 //! - A replica needs no space for the data that its host has already.
 
-use crate::{ClusterView, HostFault, HostName, VolumeRecord, WorkloadName, WorkloadState};
+use crate::{ClusterView, HostFault, HostName, ReplicaReport, VolumeRecord, WorkloadName, WorkloadState};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
@@ -161,14 +161,16 @@ impl Budget {
         bytes >> shift << shift
     }
 
-    /// Returns a fault for each workload whose promise `host` might not keep.
+    /// Returns a fault for each workload whose promise `host` might not keep. It affects the workload only while one of
+    /// the host's `replicas` uses that space, because an old copy is no part of the workload's protection.
     #[must_use]
-    pub fn faults(&self, host: &HostName) -> Vec<HostFault> {
+    pub fn faults(&self, host: &HostName, replicas: &BTreeMap<WorkloadName, ReplicaReport>) -> Vec<HostFault> {
         let mut faults = Vec::new();
         if self.is_exceeded() {
             for (name, _) in self.promises.iter().filter(|(_, promise)| promise.outstanding_bytes > 0) {
+                let is_in_use = replicas.get(name).is_some_and(|replica| replica.state.has_process());
                 faults.push(HostFault::new(
-                    Some(name.clone()),
+                    is_in_use.then(|| name.clone()),
                     "the disk has less free space than is promised to volumes and disks".into(),
                     format!("free some space on {host}: old copies (`pollux volume ls`) or other files"),
                 ));
@@ -181,6 +183,7 @@ impl Budget {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ReplicaState;
 
     const GIB: u64 = 1 << 30;
     const NEW: VolumeCapacity = VolumeCapacity { initial: GIB, requested: None, stored: Some(GIB), grows: true };
@@ -222,10 +225,24 @@ mod tests {
         budget.promises.entry(WorkloadName("full".into())).or_default().add_disk(100, 101);
         assert!(budget.admits(33) && !budget.admits(34));
         assert_eq!(budget.rounded_unpromised_bytes(), 32);
-        assert!(budget.faults(&HostName::default()).is_empty());
+        let replica = ReplicaReport { state: ReplicaState::Joining, ..ReplicaReport::default() };
+        let replicas = budget.promises.keys().map(|name| (name.clone(), replica.clone())).collect();
+        assert!(budget.faults(&HostName::default(), &replicas).is_empty());
         budget.free_bytes = 99;
         assert!(budget.admits(0));
-        let degraded = budget.faults(&HostName::default()).into_iter().filter_map(|fault| fault.workload);
+        let degraded = budget.faults(&HostName::default(), &replicas).into_iter().filter_map(|fault| fault.workload);
         assert!(degraded.eq([WorkloadName("empty".into())]));
+    }
+
+    #[test]
+    fn lack_of_space_for_an_old_copy_is_a_fault_of_the_host_alone() {
+        let name = WorkloadName("moved".into());
+        let mut budget = Budget::default();
+        budget.promises.entry(name.clone()).or_default().add_disk(100, 0);
+        let absent = ReplicaReport { state: ReplicaState::Absent, ..ReplicaReport::default() };
+        for replicas in [BTreeMap::new(), BTreeMap::from([(name, absent)])] {
+            let affected = budget.faults(&HostName::default(), &replicas).into_iter().map(|fault| fault.workload);
+            assert!(affected.eq([None]));
+        }
     }
 }

@@ -222,7 +222,7 @@ impl<S: Store> Daemon<S> {
         let mut replicas = replicas.collect();
         let guest_cpus = self.add_guest_cpus(&mut replicas);
         let mut faults = self.network.faults(&self.view, &self.records);
-        faults.extend(budget.faults(&self.config.name));
+        faults.extend(budget.faults(&self.config.name, &replicas));
         for local in self.replicas.values() {
             if let Some(record) = &local.saved
                 && let Some(status) = &local.status

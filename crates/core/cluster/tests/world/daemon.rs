@@ -181,9 +181,9 @@ impl SimCluster {
             is_leaving: self.hosts[name].leaving_since.is_some(),
             is_shutting_down,
             cpu: self.hosts[name].cpu.clone(),
+            faults: budget.faults(name, &replicas),
             replicas,
             unpromised_bytes: budget.rounded_unpromised_bytes(),
-            faults: budget.faults(name),
             ..HostReport::default()
         }
     }
