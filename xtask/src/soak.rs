@@ -115,6 +115,7 @@ const STEPS: &[Step] = &[
     ),
     ("failovers", ".ci/lab cluster failovers --plots target/soak/failovers"),
     ("cluster-double", ".ci/lab cluster double --seed $SEED"),
+    ("cluster-reboot", ".ci/lab cluster reboot"),
     ("many-workloads", ".ci/lab cluster many-workloads"),
     ("overload", "taskset -c 0,1 .ci/lab cluster overload"),
     ("kvm", "POLLUX_NESTED_CPUS=2 .ci/lab kvm-check"),

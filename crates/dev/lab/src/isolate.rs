@@ -7,7 +7,9 @@ use std::process::Command;
 
 /// Set in the process that has the namespace.
 const UNSHARED_ENV: &str = "POLLUX_LAB_UNSHARED";
-const SCRIPT: &str = r#"mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && exec "$0" "$@""#;
+/// `ip netns exec` copies the mounts. Only a shared mount disappears from these copies when it is unmounted here.
+const SCRIPT: &str =
+    r#"mount --make-rshared / && mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && exec "$0" "$@""#;
 
 /// Executes this program again in a new mount namespace, and returns only there. Fails without root.
 pub fn unshare_mounts() -> Result<()> {

@@ -9,6 +9,7 @@
 mod bench;
 mod chaos;
 mod cluster;
+mod disk;
 mod isolate;
 mod kvm;
 mod link;

@@ -16,22 +16,38 @@ use std::time::{Duration, Instant};
 const MAX_FRAME_BYTES: usize = 10_000;
 /// Interval at which an idle wire checks for shutdown.
 const POLL_TIMEOUT_NS: i64 = 100_000_000;
+/// The lowest nice value.
+const HIGHEST_PRIORITY: i32 = -20;
 
-/// The directions in which a wire drops all frames.
+/// The frames that a wire drops, per 1000.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Cut {
+pub struct Loss {
     /// From the first device to the second.
-    pub forward: bool,
+    forward_permille: u64,
     /// From the second device to the first.
-    pub reverse: bool,
+    reverse_permille: u64,
+}
+
+impl Loss {
+    pub fn forward(permille: u64) -> Self {
+        Self { forward_permille: permille, reverse_permille: 0 }
+    }
+
+    pub fn reverse(permille: u64) -> Self {
+        Self { forward_permille: 0, reverse_permille: permille }
+    }
+
+    pub fn both(permille: u64) -> Self {
+        Self { forward_permille: permille, reverse_permille: permille }
+    }
 }
 
 /// Impairments that a wire applies to frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LinkConditions {
-    pub cut: Cut,
-    /// Frames dropped per 1000, in both directions.
-    pub loss_permille: u64,
+    pub loss: Loss,
+    /// Longer frames are dropped in both directions, and the sender is not told.
+    pub max_frame_bytes: Option<usize>,
     /// Minimum delay of each frame.
     pub delay: Duration,
     /// Maximum additional delay.
@@ -80,8 +96,14 @@ impl Wire {
         let state = self.state.clone();
         let (sender, receiver) = mpsc::channel();
         let thread = || std::thread::Builder::new().name("wire".into());
-        thread().spawn(move || receive_frames(direction, input, &state, random, &sender))?;
-        thread().spawn(move || deliver_frames(&receiver, output))?;
+        thread().spawn(move || {
+            raise_priority();
+            receive_frames(direction, input, &state, random, &sender);
+        })?;
+        thread().spawn(move || {
+            raise_priority();
+            deliver_frames(&receiver, output);
+        })?;
         Ok(())
     }
 
@@ -94,6 +116,12 @@ impl Drop for Wire {
     fn drop(&mut self) {
         self.state.stop_requested.store(true, Ordering::Relaxed);
     }
+}
+
+/// A wait for a CPU would delay the frames, and the daemons would take the link for congested instead of bad.
+fn raise_priority() {
+    // On Linux, this affects only the calling thread. It fails without root, as in the unit tests.
+    _ = rustix::process::setpriority_process(None, HIGHEST_PRIORITY);
 }
 
 fn receive_frames(
@@ -111,12 +139,13 @@ fn receive_frames(
         }
         let Ok(length) = input.read(&mut buffer) else { continue };
         let conditions = *state.conditions();
-        let is_cut = match direction {
-            Direction::Forward => conditions.cut.forward,
-            Direction::Reverse => conditions.cut.reverse,
+        let loss_permille = match direction {
+            Direction::Forward => conditions.loss.forward_permille,
+            Direction::Reverse => conditions.loss.reverse_permille,
         };
-        let is_lost = random.chance(conditions.loss_permille);
-        if is_cut || is_lost {
+        let is_lost = random.chance(loss_permille);
+        let is_too_long = conditions.max_frame_bytes.is_some_and(|limit| length > limit);
+        if is_lost || is_too_long {
             continue;
         }
         let jitter = Duration::from_micros(random.below(conditions.jitter.as_micros() as u64 + 1));
@@ -164,7 +193,7 @@ mod tests {
     #[test]
     fn cut_is_one_way_and_reversible() {
         let (wire, a, b) = wire();
-        wire.set_conditions(LinkConditions { cut: Cut { forward: true, reverse: false }, ..LinkConditions::default() });
+        wire.set_conditions(LinkConditions { loss: Loss::forward(1000), ..LinkConditions::default() });
         a.send(&[1]).expect("send a frame");
         b.send(&[2]).expect("send a frame");
         assert_eq!((recv_byte(&a), recv_byte(&b)), (Some(2), None));
@@ -189,9 +218,18 @@ mod tests {
     }
 
     #[test]
+    fn only_frames_over_the_limit_are_dropped() {
+        let (wire, a, b) = wire();
+        wire.set_conditions(LinkConditions { max_frame_bytes: Some(1), ..LinkConditions::default() });
+        a.send(&[1, 1]).expect("send a frame");
+        a.send(&[2]).expect("send a frame");
+        assert_eq!(recv_byte(&b), Some(2));
+    }
+
+    #[test]
     fn full_loss_drops_every_frame() {
         let (wire, a, b) = wire();
-        wire.set_conditions(LinkConditions { loss_permille: 1000, ..LinkConditions::default() });
+        wire.set_conditions(LinkConditions { loss: Loss::both(1000), ..LinkConditions::default() });
         a.send(&[1]).expect("send a frame");
         assert_eq!(recv_byte(&b), None);
     }

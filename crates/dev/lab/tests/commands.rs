@@ -35,11 +35,6 @@ fn only_simulate_runs_without_pollux_binary() {
 }
 
 #[test]
-fn chaos_rejects_a_binary_without_fault_hooks() {
-    assert_rejected("/bin/sh", &["chaos"], &["--features fault-injection"]);
-}
-
-#[test]
 #[ignore = "needs a Debian image and the pollux binary (cargo build)"]
 fn soak_built_in_benchmark_writes_reports() {
     let image = pollux_demo::guest_files::DebianSource::default().build_with_redis().expect("build the Debian image");

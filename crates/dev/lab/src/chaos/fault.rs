@@ -27,12 +27,25 @@ pub enum Fault {
     OneWayCut,
     /// A host's link to the cluster's network drops up to 5 % of the frames
     LossyLink,
+    /// That link drops 8 to 15 % of the frames in one direction
+    OneWayLoss,
+    /// That link drops all frames of more than 1400 bytes
+    LargeFrameLoss,
     /// A host's link to the cluster's network has 2 to 32 Mbit/s
     SlowLink,
     /// A host loses the clients' network
     ClientNetwork,
     FullDisk,
+    /// A host's file system is frozen
     HungDisk,
+    /// Each write to a host's file system waits for up to 0.5 s
+    SlowDisk,
+    /// A host's file system becomes read-only after an error
+    ReadOnlyDisk,
+    /// A host is drained, and the disk or the link of any host breaks meanwhile
+    DuringDrain,
+    /// A host is rebooted, and the disk or the link of any host breaks during the shutdown
+    DuringReboot,
     /// A host returns without its workloads' directories
     LostDisk,
     /// A cold block in one replica's volume is damaged
@@ -117,15 +130,29 @@ impl Fault {
         matches!(self, StopStart | RemoveRun | AddVolume | ExportImport | ResizeIdle | LiveVolume | RejoinHost)
     }
 
-    /// Whether the fault is tolerated only by a workload that has its backup, which a command may take away.
-    pub fn needs_backup(self) -> bool {
+    /// Whether an operator's command may precede the fault. Some faults are tolerated only by a workload that has its
+    /// backup, which a restart takes away. Others have a command of their own.
+    pub fn allows_command(self) -> bool {
         use Fault::{DamagedBlock, DamagedMetadata, EmptyStore, FullStore, LostDisk, LostWrites, OlderCopy};
-        matches!(self, LostDisk | DamagedBlock | DamagedMetadata | LostWrites | OlderCopy | FullStore | EmptyStore)
-            || self == Self::ReplaceHost
+        let needs_backup =
+            matches!(self, LostDisk | DamagedBlock | DamagedMetadata | LostWrites | OlderCopy | FullStore | EmptyStore);
+        !needs_backup && !matches!(self, Self::ReplaceHost | Self::DuringDrain | Self::DuringReboot)
+    }
+
+    /// Whether the cluster must move all replicas off the host while the fault lasts. A full disk does not count,
+    /// because a replica that leaves frees some space.
+    pub fn makes_host_faulty(self) -> bool {
+        matches!(self, Self::HungDisk | Self::ReadOnlyDisk | Self::OneWayLoss | Self::LargeFrameLoss)
+    }
+
+    /// Whether a host's link to the cluster's network drops frames.
+    pub fn loses_frames(self) -> bool {
+        use Fault::{LargeFrameLoss, LossyLink, OneWayCut, OneWayLoss, Partition, SlowLink};
+        matches!(self, Partition | OneWayCut | LossyLink | OneWayLoss | LargeFrameLoss | SlowLink)
     }
 
     /// Whether the fault can end at any moment, such as in the middle of the takeover that it causes.
     pub fn can_be_brief(self) -> bool {
-        matches!(self, Self::Pause | Self::Partition | Self::OneWayCut | Self::HungDisk)
+        matches!(self, Self::Pause | Self::Partition | Self::OneWayCut | Self::HungDisk | Self::LargeFrameLoss)
     }
 }

@@ -4,15 +4,16 @@ use super::Chaos;
 use super::fault::Fault;
 use super::round::Target;
 use crate::cluster::client::connect_to_redis;
-use crate::cluster::deployment::{DiskSpeed, StoreChoice};
+use crate::cluster::deployment::StoreChoice;
 use crate::cluster::sleep_up_to;
 use crate::cluster::workload::Service;
+use crate::disk::DiskSpeed;
 use crate::process::{kill, run_tool};
-use crate::wire::{Cut, LinkConditions};
+use crate::wire::{LinkConditions, Loss};
 use anyhow::{Context, Result};
 use pollux_api::Role;
 use pollux_testbed::{HostNetwork, LocalCluster, Signal, Testbed, wait_until};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A clone that was not seen within this time has finished between two queries.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -21,6 +22,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest delays between the boots of two hosts. A long one lets a host act without the others.
 const BOOT_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(8)];
 const ETCD_MEMBERS: usize = 3;
+/// The longest wait of a write on a disk that is slow in addition to a fault.
+const SHORT_STALL: Duration = Duration::from_millis(30);
 
 /// The host that ran a workload last, which an operator may have to name after a restore of the store.
 pub struct LastPrimary {
@@ -31,9 +34,9 @@ pub struct LastPrimary {
 impl Chaos<'_> {
     /// Slows down a host's link or its disk, by far less than any timeout. [`Self::repair`] ends that.
     pub(super) fn slow_down(&mut self, host: usize) -> Result<()> {
-        if self.uses_disk_hooks && self.choose(2) == 0 {
+        if self.choose(2) == 0 {
             tracing::info!("  its disk is slow");
-            return self.deployment.set_disk_speed(host, DiskSpeed::Slow);
+            return self.deployment.disks[host].set_speed(DiskSpeed::Slow(SHORT_STALL));
         }
         let delay = Duration::from_millis(self.random.between(1, 20));
         let jitter = Duration::from_millis(self.random.below(15));
@@ -56,8 +59,10 @@ impl Chaos<'_> {
                 testbed.power_off(&hosts)?;
             }
             Fault::PowerOffAll => testbed.power_off(&all_hosts)?,
-            Fault::Terminate | Fault::ShutDown => shut_down(testbed, &[host], fault == Fault::ShutDown)?,
-            Fault::TerminateAll | Fault::ShutDownAll => shut_down(testbed, &all_hosts, fault == Fault::ShutDownAll)?,
+            Fault::Terminate | Fault::ShutDown => deployment.shut_down(&[host], fault == Fault::ShutDown)?,
+            Fault::TerminateAll | Fault::ShutDownAll => {
+                deployment.shut_down(&all_hosts, fault == Fault::ShutDownAll)?
+            }
             Fault::Pause => {
                 testbed.signal_host(host, Signal::STOP)?;
             }
@@ -69,23 +74,27 @@ impl Chaos<'_> {
                 deployment.network.set_links(&[host], segments, false)?;
             }
             Fault::OneWayCut => {
-                let cut = Cut { forward: coin, reverse: !coin };
-                self.links[host].set_conditions(LinkConditions { cut, ..LinkConditions::default() })?;
+                let loss = if coin { Loss::forward(1000) } else { Loss::reverse(1000) };
+                self.links[host].set_conditions(LinkConditions { loss, ..LinkConditions::default() })?;
             }
             Fault::LossyLink => {
-                let loss_permille = self.random.between(2, 50);
-                self.links[host].set_conditions(LinkConditions { loss_permille, ..LinkConditions::default() })?;
+                let loss = Loss::both(self.random.between(2, 50));
+                self.links[host].set_conditions(LinkConditions { loss, ..LinkConditions::default() })?;
             }
             Fault::SlowLink => self.links[host].set_bandwidth(Some(self.random.between(2, 32) as u32))?,
             Fault::ClientNetwork => deployment.network.set_links(&[host], &[HostNetwork::SERVICE_SEGMENT], false)?,
             Fault::FullDisk => {
-                deployment.set_disk_full(host, true)?;
-                // The full host is then a candidate for the next backup.
-                if coin && host != target.placement[0] {
+                self.break_host(fault, host)?;
+                // The full host is then a candidate for the next backup. After a command, it may be the primary's.
+                if coin && !target.has_command && host != target.placement[0] {
                     self.kill_replica(target, target.placement[1])?;
                 }
             }
-            Fault::HungDisk => deployment.set_disk_speed(host, DiskSpeed::Hung)?,
+            Fault::HungDisk | Fault::SlowDisk | Fault::ReadOnlyDisk | Fault::OneWayLoss | Fault::LargeFrameLoss => {
+                self.break_host(fault, host)?;
+            }
+            Fault::DuringDrain => self.break_during_drain(target)?,
+            Fault::DuringReboot => self.break_during_reboot(target)?,
             Fault::DamagedBlock => self.damage_volume(target, any_replica, false)?,
             Fault::DamagedMetadata => self.damage_volume(target, any_replica, true)?,
             Fault::LostWrites => self.restore_older_copy(target, any_replica, true)?,
@@ -113,7 +122,7 @@ impl Chaos<'_> {
     }
 
     /// Does nothing if a command has just ended that replica.
-    fn kill_replica(&self, target: &Target, host: usize) -> Result<()> {
+    pub(super) fn kill_replica(&self, target: &Target, host: usize) -> Result<()> {
         let name = &self.deployment.clients[target.workload].name;
         match self.deployment.testbed.replica(host, name).status() {
             Ok(status) => kill(status.pid)?,
@@ -169,14 +178,12 @@ impl Chaos<'_> {
     pub(super) fn repair(&mut self, fault: Fault, target: &Target) -> Result<()> {
         let testbed = &self.deployment.testbed;
         let host = target.host;
-        self.deployment.set_disk_speed(host, DiskSpeed::Normal)?;
-        self.links[host].set_conditions(LinkConditions::default())?;
+        self.repair_host(fault, host)?;
         match fault {
             Fault::Pause => {
                 testbed.signal_host(host, Signal::CONT)?;
             }
             Fault::SlowLink => self.links[host].set_bandwidth(None)?,
-            Fault::FullDisk => self.deployment.set_disk_full(host, false)?,
             Fault::LostDisk => {
                 for entry in std::fs::read_dir(testbed.host_dir(host).join("vms"))? {
                     std::fs::remove_dir_all(entry?.path())?;
@@ -283,24 +290,4 @@ fn kill_daemon(testbed: &Testbed, host: usize) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Shuts `hosts` down at the same time. With `uses_daemon`, etcd keeps running until the host's replicas have exited.
-fn shut_down(testbed: &Testbed, hosts: &[usize], uses_daemon: bool) -> Result<()> {
-    let started = Instant::now();
-    let shut_down_host = |host: usize| {
-        if uses_daemon {
-            testbed.run(host, &["serve", "daemon", "--shutdown"])?;
-        }
-        testbed.signal_host(host, Signal::TERM)
-    };
-    std::thread::scope(|scope| -> Result<()> {
-        let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| shut_down_host(*host))).collect();
-        for thread in threads {
-            thread.join().ok().context("cannot shut a host down")??;
-        }
-        Ok(())
-    })?;
-    tracing::info!("  shut down in {:.1?}", started.elapsed());
-    testbed.power_off(hosts)
 }

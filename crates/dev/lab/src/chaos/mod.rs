@@ -9,12 +9,14 @@
 //! - [`fault`]: the faults, and which guarantees hold during each.
 //! - [`round`]: one fault with its checks.
 //! - [`inject`], [`operator`]: start and repair a fault, and run an operator's command.
+//! - [`half_broken`]: a host with a bad disk or link, also during a drain or a reboot.
 //! - [`procedure`], [`steps`]: sequences of a user's commands, and the loss of a host during one.
 //! - [`wrong_data`]: the faults that leave a disk or the store with wrong content.
 //! - [`history`], [`checker`]: concurrent redis clients, and the linearizability of what they saw.
 
 mod checker;
 mod fault;
+mod half_broken;
 mod history;
 mod inject;
 mod operator;
@@ -23,7 +25,7 @@ mod round;
 mod steps;
 mod wrong_data;
 
-use crate::cluster::deployment::{Deployment, Plan, StoreChoice};
+use crate::cluster::deployment::{Deployment, HostStorage, Plan, StoreChoice};
 use crate::cluster::resources::Resources;
 use crate::cluster::workload::{Access, Service, Workload};
 use crate::cluster::{Report, run_experiment, summarize};
@@ -49,7 +51,7 @@ pub struct ChaosArgs {
     /// Inject only these faults [default: all that apply, in a new random order each time]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
-    /// Inject all faults that apply, except these. Without hung-disk, no disk is slowed down either
+    /// Inject all faults that apply, except these
     #[arg(long, value_delimiter = ',', conflicts_with = "faults")]
     except: Vec<Fault>,
     /// The cluster's store
@@ -101,8 +103,8 @@ struct Chaos<'a> {
     deployment: &'a Deployment,
     /// The link of each host for replicas.
     links: Vec<Link>,
-    /// Whether the binary is known to have the hooks that hang a disk or slow it down.
-    uses_disk_hooks: bool,
+    /// When a link has last stopped losing frames.
+    link_repaired_at: Option<Instant>,
     random: Rng,
     /// The number of the current round, from 1.
     round: u64,
@@ -112,10 +114,6 @@ struct Chaos<'a> {
 /// Returns whether every check passed.
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     let faults = select_faults(args)?;
-    let uses_disk_hooks = faults.contains(&Fault::HungDisk);
-    if uses_disk_hooks {
-        ensure_fault_hooks()?;
-    }
     run_experiment(args.seed, |mut random| {
         Deployment::run(plan(args)?, |deployment| {
             let mut links = Vec::new();
@@ -123,7 +121,7 @@ pub fn run(args: &ChaosArgs) -> Result<bool> {
                 links.push(Link::create(deployment.network.clone(), host, random.below(1 << 32))?);
             }
             let statistics = Statistics::default();
-            Chaos { args, deployment, links, uses_disk_hooks, random, round: 0, statistics }.run(&faults)
+            Chaos { args, deployment, links, link_repaired_at: None, random, round: 0, statistics }.run(&faults)
         })
     })
 }
@@ -144,19 +142,6 @@ fn select_faults(args: &ChaosArgs) -> Result<Vec<Fault>> {
     Ok(args.faults.clone())
 }
 
-/// A binary without the hooks ignores the control files, so rounds with a hung disk would test nothing.
-fn ensure_fault_hooks() -> Result<()> {
-    let path = pollux_demo::processes::binary()?;
-    let status = std::process::Command::new("grep").args(["-qF", pollux_storage::fault::ENV_VAR]).arg(&path).status();
-    ensure!(
-        status.context("cannot run grep")?.success(),
-        "cannot inject hung-disk: {} has no fault hooks\n\
-         hint: cargo build --release --features fault-injection, or pass --except hung-disk",
-        path.display()
-    );
-    Ok(())
-}
-
 fn plan(args: &ChaosArgs) -> Result<Plan> {
     let mut workloads = Vec::new();
     for &service in &args.workloads {
@@ -170,7 +155,7 @@ fn plan(args: &ChaosArgs) -> Result<Plan> {
         workloads.push(workload);
     }
     let replica_hosts = usize::from(args.backups) + 2;
-    Ok(Plan { replica_hosts, store: args.store, has_disk_faults: true, workloads, pause: CLIENT_PAUSE })
+    Ok(Plan { replica_hosts, store: args.store, storage: HostStorage::Breakable, workloads, pause: CLIENT_PAUSE })
 }
 
 impl Chaos<'_> {

@@ -10,18 +10,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bressoud and Schneider's original protocol is left out, because it stalls the guest on a slow link.
 const STRATEGIES: [&str; 5] = ["lockstep", "epoch", "checkpoint", "journal", "remus"];
 
-/// What a command does to the clients.
-#[derive(Clone, Copy)]
-pub enum Effect {
-    None,
-    Restarts,
-    MovesWorkload,
-    MovesAllWorkloads,
-}
-
 /// The result of [`Chaos::run_command`].
+#[derive(Default)]
 pub struct Outcome {
-    pub effect: Effect,
+    /// Whether the workload starts again from its disk. A command that only moves replicas interrupts no client.
+    pub restarts: bool,
     /// The command that reverses it, if the workloads need one to be protected.
     pub undo: Option<String>,
 }
@@ -63,13 +56,8 @@ impl Command {
         }
     }
 
-    fn effect(self) -> Effect {
-        match self {
-            Self::Switchover | Self::MigratePrimary | Self::MigrateBackup => Effect::MovesWorkload,
-            Self::Drain => Effect::MovesAllWorkloads,
-            Self::Restart | Self::Stop | Self::ApplyEnvironment => Effect::Restarts,
-            Self::ApplyLabel => Effect::None,
-        }
+    fn restarts(self) -> bool {
+        matches!(self, Self::Restart | Self::Stop | Self::ApplyEnvironment)
     }
 }
 
@@ -95,7 +83,7 @@ impl Chaos<'_> {
         // The cluster refuses some commands, such as a migration to the host that has the replica.
         if let Err(error) = self.deployment.testbed.run(self.choose(hosts), &args) {
             tracing::info!("  {error}");
-            return Outcome { effect: Effect::None, undo: None };
+            return Outcome::default();
         }
         self.statistics.count_command(command.name());
         let undo = match command {
@@ -103,7 +91,7 @@ impl Chaos<'_> {
             Command::Stop => Some(format!("start {name} --no-wait")),
             _ => None,
         };
-        Outcome { effect: command.effect(), undo }
+        Outcome { restarts: command.restarts(), undo }
     }
 
     /// Gives a workload a random strategy, which it keeps in later rounds.
@@ -118,13 +106,13 @@ impl Chaos<'_> {
         Ok(())
     }
 
-    /// Repeats `pollux LINE` on the first host until it succeeds. The host's daemon may be down.
-    pub(super) fn run_until_accepted(&self, line: &str) -> Result<()> {
+    /// Repeats `pollux LINE` on `host` until it succeeds. The host's daemon may be down.
+    pub(super) fn run_until_accepted(&self, host: usize, line: &str) -> Result<()> {
         let testbed = &self.deployment.testbed;
         let args: Vec<_> = line.split(' ').collect();
         let mut last_error = String::new();
         let result =
-            wait_until(COMMAND_TIMEOUT, || match testbed.start_daemon(0).and_then(|()| testbed.run(0, &args)) {
+            wait_until(COMMAND_TIMEOUT, || match testbed.start_daemon(host).and_then(|()| testbed.run(host, &args)) {
                 Ok(_) => Ok(Some(())),
                 Err(error) => {
                     last_error = format!("{error:#}");

@@ -32,7 +32,7 @@ impl Chaos<'_> {
         let workload = self.deployment.workload(target.workload);
         let name = &workload.name;
         let volume = workload.volume_name();
-        let size = workload.volume_size;
+        let size = &workload.volume_size;
         let directory = directory.display();
         let mut run_args = timeout_flags();
         run_args.extend(self.deployment.run_args(target.workload)?);

@@ -5,7 +5,7 @@ use super::checker::check_histories;
 use super::fault::Fault;
 use super::history::HistoryClients;
 use super::inject::LastPrimary;
-use super::operator::Effect;
+use super::operator::Outcome;
 use crate::cluster::deployment::are_served;
 use crate::cluster::sleep_up_to;
 use crate::cluster::workload::Service;
@@ -31,6 +31,8 @@ pub struct Target {
     /// The hosts of that workload's replicas, the primary's first.
     pub placement: Vec<usize>,
     pub host: usize,
+    /// Whether an operator's command precedes the fault, and may have changed the placement.
+    pub has_command: bool,
 }
 
 /// The clients of one workload during a round.
@@ -48,7 +50,7 @@ impl Chaos<'_> {
         if self.choose(4) == 0 {
             self.change_strategy(workload)?;
         }
-        let target = self.choose_target(workload)?;
+        let target = self.choose_target(fault, workload)?;
         let host_name = LocalCluster::host_name(target.host);
         let name = &self.deployment.clients[workload].name;
         tracing::info!("round {}: {fault:?} of {host_name}; {name} is on {:?}", self.round, target.placement);
@@ -57,36 +59,21 @@ impl Chaos<'_> {
         }
         sleep_up_to(&mut self.random, MAX_WARM_UP);
 
-        // A command may leave one disk with the only copy of the data, which must then not be lost.
-        let adds_command = self.choose(4) == 0;
-        let mut undo = None;
+        let mut outcome = Outcome::default();
         if fault.is_procedure() {
             let loses_host = self.choose(3) != 0;
-            for observer in &mut observers {
-                // A drain leaves each workload without a backup for a moment.
-                observer.may_be_interrupted |= loses_host && fault == Fault::RejoinHost;
-            }
             self.run_procedure(fault, &target, loses_host)?;
-        } else if fault == Fault::Command || (adds_command && !fault.needs_backup()) {
-            let outcome = self.run_command(workload);
-            for (index, observer) in observers.iter_mut().enumerate() {
-                observer.may_be_interrupted |= match outcome.effect {
-                    Effect::None => false,
-                    Effect::Restarts => index == workload,
-                    // A handover leaves a workload without a backup for a moment.
-                    Effect::MovesWorkload => index == workload && fault != Fault::Command,
-                    Effect::MovesAllWorkloads => fault != Fault::Command,
-                };
-            }
-            undo = outcome.undo;
+        } else if target.has_command {
+            outcome = self.run_command(workload);
+            observers[workload].may_be_interrupted |= outcome.restarts;
             sleep_up_to(&mut self.random, MAX_WARM_UP);
         }
 
         let last_primaries = self.inject(fault, &target)?;
-        self.wait_during(fault, &observers)?;
+        self.wait_during(fault, &target, &outcome, &observers)?;
         self.repair(fault, &target)?;
-        if let Some(command) = undo {
-            self.run_until_accepted(&command)?;
+        if let Some(command) = outcome.undo {
+            self.run_until_accepted(0, &command)?;
         }
         self.wait_until_recovered(fault, &last_primaries)?;
         self.check(fault, observers)?;
@@ -117,23 +104,34 @@ impl Chaos<'_> {
         Ok(observers)
     }
 
-    /// Waits until all workloads are protected. Chooses the primary's host in half of the rounds.
-    fn choose_target(&mut self, workload: usize) -> Result<Target> {
+    /// Waits until all hosts are sound and all workloads protected. Chooses the primary's host in half of the rounds.
+    fn choose_target(&mut self, fault: Fault, workload: usize) -> Result<Target> {
+        self.wait_for_sound_hosts()?;
         let workloads = self.deployment.recover()?;
         let placement = self.deployment.testbed.placement(&workloads[workload])?;
         let others: Vec<_> = self.deployment.replica_hosts().filter(|host| *host != placement[0]).collect();
         let other = self.random.pick(&others);
         let host = self.random.pick(&[placement[0], other]);
-        Ok(Target { workload, placement, host })
+        let adds_command = self.choose(4) == 0;
+        let has_command = fault == Fault::Command || (adds_command && fault.allows_command());
+        Ok(Target { workload, placement, host, has_command })
     }
 
     /// Lets the fault last. Fails if a workload does not serve that should.
-    fn wait_during(&mut self, fault: Fault, observers: &[Observer]) -> Result<()> {
+    fn wait_during(&mut self, fault: Fault, target: &Target, outcome: &Outcome, observers: &[Observer]) -> Result<()> {
         let is_brief = self.choose(3) == 0;
         if is_brief && fault.can_be_brief() {
             tracing::info!("  the fault is brief");
             sleep_up_to(&mut self.random, MAX_BRIEF_DURATION);
             return Ok(());
+        }
+        // After a drain no host may be eligible, and after a restart the broken host may have the only current copy.
+        let can_react = outcome.undo.is_none() && !outcome.restarts;
+        if can_react && fault.makes_host_faulty() {
+            self.wait_for_evacuation(target.host)?;
+        }
+        if can_react && fault == Fault::SlowDisk {
+            self.test_takeover(target)?;
         }
         // The survivor pauses until the store returns.
         if fault != Fault::KillWithoutStore {
@@ -198,6 +196,7 @@ impl Chaos<'_> {
                     disconnects == 0,
                     "{disconnects} connections to {name} have ended, which this fault does not allow"
                 );
+                ensure!(gap < OUTAGE_TIMEOUT, "{name} has not served for {gap:.1?}");
                 self.statistics.gaps.entry(fault).or_default().push(gap);
             }
         }

@@ -5,15 +5,14 @@
 use super::Report;
 use super::client::Client;
 use super::workload::{Access, Workload};
-use crate::process::run_tool;
+use crate::disk::{Disk, DiskSpeed};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use pollux_api::WorkloadInfo;
 use pollux_demo::processes::binary;
-use pollux_testbed::{HostNetwork, Layout, LocalCluster, StoreKind, Testbed, wait_until};
+use pollux_testbed::{HostNetwork, Layout, Signal, StoreKind, Testbed, wait_until};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,8 +20,6 @@ use std::time::{Duration, Instant};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// The size of a state directory that is a file system of its own.
-const DISK_SIZE: &str = "size=4G";
 /// The last byte of the first workload's floating address, and the first workload's published port.
 const FIRST_FLOATING_HOST: u8 = 50;
 const FIRST_PUBLISHED_PORT: u16 = 20_000;
@@ -42,13 +39,23 @@ pub enum StoreChoice {
     Directory,
 }
 
+/// Where the hosts' state directories are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HostStorage {
+    /// In `/tmp`, which may be in memory.
+    Temporary,
+    /// In `/var/tmp`.
+    Disk,
+    /// Each host for replicas has a file system of its own, in [`Deployment::disks`].
+    Breakable,
+}
+
 /// What a [`Deployment`] consists of.
 pub struct Plan {
     /// The number of hosts for replicas. If a workload needs a gateway, one more host has nothing else.
     pub replica_hosts: usize,
     pub store: StoreChoice,
-    /// Whether the hosts' disks can be full, slow or hung. Each state directory is then a tmpfs.
-    pub has_disk_faults: bool,
+    pub storage: HostStorage,
     pub workloads: Vec<Workload>,
     /// A client's pause between a response and its next request.
     pub pause: Duration,
@@ -61,22 +68,14 @@ impl Plan {
     }
 }
 
-/// What the disks of a host do.
-#[derive(Clone, Copy, Debug)]
-pub enum DiskSpeed {
-    Normal,
-    Slow,
-    Hung,
-}
-
 pub struct Deployment {
     /// In the order of [`Plan::workloads`].
     pub clients: Vec<Client>,
+    /// Empty without [`HostStorage::Breakable`]. They are dropped before the test bed, which removes their directories.
+    pub disks: Vec<Disk>,
     pub testbed: Testbed,
     pub network: Arc<HostNetwork>,
     plan: Plan,
-    /// Holds the control files of `pollux_storage::fault`.
-    fault_directory: tempfile::TempDir,
 }
 
 impl Deployment {
@@ -87,18 +86,17 @@ impl Deployment {
         tracing::info!("the cluster is in {directory}");
         let result = deployment.start().and_then(|()| experiment(&deployment));
         deployment.clients.clear();
+        // The commands that save the logs could wait for a frozen disk.
+        for disk in &deployment.disks {
+            if let Err(error) = disk.set_speed(DiskSpeed::Normal) {
+                tracing::warn!("{error:#}");
+            }
+        }
         if !result.as_ref().is_ok_and(|report| report.failures.is_empty()) {
             if let Err(error) = deployment.testbed.save_logs() {
                 tracing::warn!("cannot save all logs: {error:#}");
             }
             tracing::error!("the logs are in {directory}");
-        }
-        if deployment.plan.has_disk_faults {
-            for host in deployment.replica_hosts() {
-                if let Err(error) = run_tool("umount", &["--lazy", &deployment.host_dir(host)]) {
-                    tracing::warn!("{error:#}");
-                }
-            }
         }
         result
     }
@@ -121,20 +119,16 @@ impl Deployment {
             StoreChoice::Witness => StoreKind::Witness,
             StoreChoice::Directory => StoreKind::Directory,
         };
-        let fault_directory = tempfile::tempdir()?;
-        if plan.has_disk_faults {
-            for (index, host) in layout.hosts.iter_mut().enumerate() {
-                let file = disk_fault_file(&fault_directory, index);
-                host.wrapper = vec!["env".into(), format!("{}={}", pollux_storage::fault::ENV_VAR, file.display())];
-            }
+        if plan.storage == HostStorage::Disk {
+            layout.parent_directory = "/var/tmp".into();
         }
-        Ok(Self { clients: Vec::new(), testbed: Testbed::create(layout)?, network, plan, fault_directory })
+        Ok(Self { clients: Vec::new(), disks: Vec::new(), testbed: Testbed::create(layout)?, network, plan })
     }
 
     fn start(&mut self) -> Result<()> {
-        if self.plan.has_disk_faults {
+        if self.plan.storage == HostStorage::Breakable {
             for host in self.replica_hosts() {
-                run_tool("mount", &["--mkdir", "-t", "tmpfs", "-o", DISK_SIZE, "tmpfs", &self.host_dir(host)])?;
+                self.disks.push(Disk::create(&self.testbed.host_dir(host))?);
             }
         }
         self.testbed.form_cluster()?;
@@ -179,30 +173,25 @@ impl Deployment {
         0..self.plan.replica_hosts
     }
 
-    fn host_dir(&self, host: usize) -> String {
-        self.testbed.host_dir(host).display().to_string()
-    }
-
-    /// Shrinks a host's file system to the space in use, or restores its size.
-    pub fn set_disk_full(&self, host: usize, is_full: bool) -> Result<()> {
-        // The kernel refuses the size if a file has grown in the meantime.
-        wait_until(RECOVERY_TIMEOUT, || {
-            let space = rustix::fs::statvfs(self.host_dir(host))?;
-            let size = if is_full { format!("nr_blocks={}", space.f_blocks - space.f_bfree) } else { DISK_SIZE.into() };
-            let options = format!("remount,{size}");
-            let result = run_tool("mount", &["--options-mode=ignore", "-o", &options, &self.host_dir(host)]);
-            Ok(result.is_ok().then_some(()))
-        })
-    }
-
-    /// Has an effect only if the binary has the fault hooks.
-    pub fn set_disk_speed(&self, host: usize, speed: DiskSpeed) -> Result<()> {
-        let mode = match speed {
-            DiskSpeed::Normal => "",
-            DiskSpeed::Slow => "slow",
-            DiskSpeed::Hung => "hang",
+    /// Shuts `hosts` down at the same time. With `uses_daemon`, etcd keeps running until the host's replicas have exited.
+    pub fn shut_down(&self, hosts: &[usize], uses_daemon: bool) -> Result<()> {
+        let testbed = &self.testbed;
+        let started = Instant::now();
+        let shut_down_host = |host: usize| {
+            if uses_daemon {
+                testbed.run(host, &["serve", "daemon", "--shutdown"])?;
+            }
+            testbed.signal_host(host, Signal::TERM)
         };
-        std::fs::write(disk_fault_file(&self.fault_directory, host), mode).context("cannot set the disk fault")
+        std::thread::scope(|scope| -> Result<()> {
+            let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| shut_down_host(*host))).collect();
+            for thread in threads {
+                thread.join().ok().context("cannot shut a host down")??;
+            }
+            Ok(())
+        })?;
+        tracing::info!("  shut down in {:.1?}", started.elapsed());
+        testbed.power_off(hosts)
     }
 
     /// Waits until a clone of workload `name` has sent `bytes` of the machine, and returns the target's host.
@@ -275,10 +264,6 @@ impl Deployment {
     pub fn recover(&self) -> Result<Vec<WorkloadInfo>> {
         self.recover_with(|_| {})
     }
-}
-
-fn disk_fault_file(directory: &tempfile::TempDir, host: usize) -> PathBuf {
-    directory.path().join(LocalCluster::host_name(host).0)
 }
 
 /// Returns whether each of `clients` receives a few more responses within `timeout`. Fails if a response was wrong.

@@ -3,7 +3,7 @@
 //!
 //! These limits need two cores that nothing else uses.
 
-use super::deployment::{Deployment, Plan, StoreChoice};
+use super::deployment::{Deployment, HostStorage, Plan, StoreChoice};
 use super::workload::{Access, Service, Workload};
 use super::{Report, summarize};
 use anyhow::{Context, Result, ensure};
@@ -35,7 +35,7 @@ pub struct ManyArgs {
 
 pub fn run(args: &ManyArgs) -> Result<Report> {
     let mut redis = Workload::prepare(Service::Redis, Access::FloatingAddress)?;
-    redis.volume_size = "32M";
+    redis.volume_size = "32M".into();
     redis.flags.push("--memory=64M".into());
     let mut workloads = Vec::new();
     for number in 0..args.workloads {
@@ -43,7 +43,13 @@ pub fn run(args: &ManyArgs) -> Result<Report> {
         workload.name = format!("w{number}");
         workloads.push(workload);
     }
-    let plan = Plan { replica_hosts: HOSTS, store: args.store, has_disk_faults: false, workloads, pause: CLIENT_PAUSE };
+    let plan = Plan {
+        replica_hosts: HOSTS,
+        store: args.store,
+        storage: HostStorage::Temporary,
+        workloads,
+        pause: CLIENT_PAUSE,
+    };
     Deployment::run(plan, measure)
 }
 

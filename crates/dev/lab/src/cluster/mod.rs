@@ -9,6 +9,7 @@ pub mod deployment;
 mod many;
 mod overload;
 mod power;
+mod reboot;
 pub mod resources;
 mod upgrade;
 pub mod workload;
@@ -41,6 +42,8 @@ enum Experiment {
     Failovers(power::FailoversArgs),
     /// Change the runner of PostgreSQL while pgbench runs, and measure the pauses
     RunnerUpgrade(upgrade::UpgradeArgs),
+    /// Reboot each of three hosts under a large PostgreSQL database, and check that it always has a backup
+    Reboot(reboot::RebootArgs),
     /// Power off one of three hosts that run many small workloads
     ManyWorkloads(many::ManyArgs),
     /// Check that busy loops on the same CPUs cause no failover, and that power-offs are still survived
@@ -62,6 +65,7 @@ pub fn run(args: &ClusterArgs) -> Result<bool> {
         Experiment::Double { rounds } => power::fail_two_hosts(*rounds, random),
         Experiment::Failovers(args) => power::repeat_failovers(args),
         Experiment::RunnerUpgrade(args) => upgrade::run(args),
+        Experiment::Reboot(args) => reboot::run(args),
         Experiment::ManyWorkloads(args) => many::run(args),
         Experiment::Overload(args) => overload::run(args),
     })

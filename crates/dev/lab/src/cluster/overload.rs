@@ -3,7 +3,7 @@
 //!
 //! The busy loops run on all CPUs that this process may use; `taskset` selects them.
 
-use super::deployment::{Deployment, Plan, StoreChoice};
+use super::deployment::{Deployment, HostStorage, Plan, StoreChoice};
 use super::power::Samples;
 use super::workload::{Access, Service, Workload};
 use super::{Report, summarize};
@@ -114,11 +114,12 @@ pub fn run(args: &OverloadArgs) -> Result<Report> {
     let mut workloads = Vec::new();
     if has_part(Part::Pgbench) || has_part(Part::PowerOff) {
         let mut postgres = Workload::prepare(Service::Postgres, Access::Gateway)?;
-        postgres.volume_size = "1G";
+        postgres.volume_size = "1G".into();
         workloads.push(postgres);
     }
     let pause = Duration::from_millis(100);
-    let plan = Plan { replica_hosts: HOSTS, store: StoreChoice::Witness, has_disk_faults: false, workloads, pause };
+    let plan =
+        Plan { replica_hosts: HOSTS, store: StoreChoice::Witness, storage: HostStorage::Temporary, workloads, pause };
     Deployment::run(plan, |deployment| {
         deployment.recover()?;
         if !deployment.clients.is_empty() {

@@ -1,6 +1,6 @@
 //! Experiments that power off the hosts of a workload's replicas, while one client keeps its connection.
 
-use super::deployment::{Deployment, Plan, StoreChoice};
+use super::deployment::{Deployment, HostStorage, Plan, StoreChoice};
 use super::resources::Resources;
 use super::workload::{Access, Service, Workload};
 use super::{Report, sleep_up_to, summarize};
@@ -95,7 +95,13 @@ fn has_backup(testbed: &Testbed, name: &str) -> bool {
 fn redis_plan(replica_hosts: usize, store: StoreChoice, flags: &[&str]) -> Result<Plan> {
     let mut redis = Workload::prepare(Service::Redis, Access::FloatingAddress)?;
     redis.flags = flags.iter().map(ToString::to_string).collect();
-    Ok(Plan { replica_hosts, store, has_disk_faults: false, workloads: vec![redis], pause: Duration::from_millis(5) })
+    Ok(Plan {
+        replica_hosts,
+        store,
+        storage: HostStorage::Temporary,
+        workloads: vec![redis],
+        pause: Duration::from_millis(5),
+    })
 }
 
 /// Waits until redis is protected and then for a random time. Returns the hosts of its replicas, the primary's first.

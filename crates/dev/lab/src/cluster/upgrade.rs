@@ -1,6 +1,6 @@
 //! Changes the runner of PostgreSQL, with a whole Debian root file system, while pgbench and a checking client run.
 
-use super::deployment::{Deployment, Plan, StoreChoice};
+use super::deployment::{Deployment, HostStorage, Plan, StoreChoice};
 use super::workload::{Access, Service, Workload};
 use super::{Report, summarize};
 use crate::process::{Process, run_tool};
@@ -53,13 +53,13 @@ fn replica_pids(testbed: &Testbed) -> Vec<u32> {
 pub fn run(args: &UpgradeArgs) -> Result<Report> {
     let mut postgres = Workload::prepare(Service::Postgres, Access::Gateway)?;
     postgres.set_root(&DebianSource::default().build_rootfs(&["postgresql"], &[])?);
-    postgres.volume_size = "1G";
+    postgres.volume_size = "1G".into();
     postgres.flags.push(format!("--parallel-threads={}", args.cpus));
     let pause = Duration::from_millis(1);
     let plan = Plan {
         replica_hosts: 2,
         store: StoreChoice::Witness,
-        has_disk_faults: false,
+        storage: HostStorage::Temporary,
         workloads: vec![postgres],
         pause,
     };

@@ -83,7 +83,7 @@ pub struct Workload {
     pub service: Service,
     pub access: Access,
     /// The size of a native workload's volume, such as `256M`.
-    pub volume_size: &'static str,
+    pub volume_size: String,
     /// Further flags of `pollux run`.
     pub flags: Vec<String>,
     machine_args: Vec<String>,
@@ -93,7 +93,14 @@ impl Workload {
     /// Returns a workload that is named after its service. This may have to download packages.
     pub fn prepare(service: Service, access: Access) -> Result<Self> {
         let machine_args = service.machine_args()?;
-        Ok(Self { name: service.name().into(), service, access, volume_size: "256M", flags: Vec::new(), machine_args })
+        Ok(Self {
+            name: service.name().into(),
+            service,
+            access,
+            volume_size: "256M".into(),
+            flags: Vec::new(),
+            machine_args,
+        })
     }
 
     /// Gives a native workload this root file system instead of the few files that it needs.
