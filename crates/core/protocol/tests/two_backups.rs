@@ -28,9 +28,9 @@ impl Replicas {
     fn with_backups(count: usize) -> Self {
         let primary = Primary::new_unprotected(ProtocolConfig::default(), Generation(1), HostTime(0), Lsn(1));
         let mut replicas = Self { primary, backups: Vec::new(), in_flight: Default::default(), now: HostTime(0) };
-        for id in [A, B, C].into_iter().take(count) {
+        for id in [A, B].into_iter().take(count) {
             replicas.join(id);
-            replicas.exchange(&[A, B, C][..=usize::from(id.0)]);
+            replicas.exchange(&[A, B][..=usize::from(id.0)]);
             replicas.backup(id).poll_command().expect("the backup has joined");
         }
         while replicas.primary.poll_command().is_some() {}
@@ -164,7 +164,10 @@ fn third_backup_joins_before_the_one_that_it_replaces_leaves() {
 
 #[test]
 fn fourth_backup_is_refused() {
-    let mut replicas = Replicas::with_backups(3);
+    let mut replicas = Replicas::with_backups(2);
+    replicas.pass_time(10, &[A, B]);
+    replicas.join(C);
+    assert_eq!(replicas.commands(), [PrimaryCommand::Joined(C)]);
     replicas.join(PeerId(3));
     assert_eq!(replicas.commands(), [PrimaryCommand::JoinFailed(JoinFailure::TooManyBackups)]);
 }

@@ -133,9 +133,9 @@ fn volume_cannot_take_the_space_that_another_was_promised() {
 
     // Only the backup's host lacks the space.
     run_service(&cluster, 0, "small", "-v /data,size=16M");
-    cluster.run_ok(0, &["volume", "resize", "small", "32M"]);
+    cluster.run_ok(0, &["volume", "resize", "@small", "32M"]);
     for host in 0..2 {
-        assert_eq!(cluster.run_expect_err(host, &["volume", "resize", "small", &size]).code, ErrorCode::NoSpace);
+        assert_eq!(cluster.run_expect_err(host, &["volume", "resize", "@small", &size]).code, ErrorCode::NoSpace);
     }
     run_service(&cluster, 0, "vm", &format!("--no-protect {large}"));
     cluster.run_ok(0, &["protect", "--no-wait", "vm"]);
@@ -145,6 +145,6 @@ fn volume_cannot_take_the_space_that_another_was_promised() {
     });
 
     // The image keeps its length, and the promise follows the capacity.
-    cluster.run_ok(1, &["volume", "resize", "large", "16M"]);
+    cluster.run_ok(1, &["volume", "resize", "@large", "16M"]);
     run_service(&cluster, 1, "third", &format!("--no-protect {large}"));
 }

@@ -163,13 +163,8 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     // While the workload is stopped, the host would repair its copy by itself.
     cluster.run_ok(backup, &["start", "--no-wait", "vm"]);
     cluster.restart(primary);
-    counter.wait_for(backup, State::Down, "are gone");
-    let listed = copies(&cluster, backup);
-    // The stop has recorded the last commit, so the backup's copy can be known to be complete.
-    assert_eq!(listed[0].host.0, name(backup), "{listed:?}");
-    assert!(!listed[1].losses.is_empty(), "{listed:?}");
-    assert!(cluster.run_expect_err(backup, &["cluster", "leave"]).message.contains("newest disks"));
-    cluster.run_ok(backup, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
+    // The stop has recorded the last commit, which proves that the backup's copy is complete.
+    counter.wait_for(backup, State::Protected, &format!("runs on {}", name(backup)));
     counter.check(0);
 }
 

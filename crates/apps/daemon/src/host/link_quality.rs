@@ -88,7 +88,9 @@ impl LinkQuality {
         self.successes = self.successes.saturating_add(1);
         self.drops_large_frames &= self.successes < SUCCESSES_TO_RECOVER;
         let lost = after.lost.saturating_sub(before.lost);
-        if lost > 0 && before.queueing_delay.min(after.queueing_delay) > MAX_QUEUEING_DELAY {
+        let is_congested = before.queueing_delay.min(after.queueing_delay) > MAX_QUEUEING_DELAY;
+        // Counting only the heartbeats without a loss would understate it. They may still end a fault.
+        if is_congested && (lost > 0 || !self.loses_frames) {
             return;
         }
         if self.samples.len() == WINDOW {

@@ -171,8 +171,8 @@ impl Worker {
         let status = self.status.clone();
         let disks = self.disks.clone();
         let backup = (!for_snapshot).then(|| NewBackup { id, address: address.clone() });
-        let mut host = Handshake { policy: &self.policy, address, copy_handle, backup, connect_error: None };
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
+        let mut host = Handshake { policy: &self.policy, address, copy_handle, stop, backup, connect_error: None };
         let throttle =
             Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
         let receiver = CopyReceiver { is_backup: !for_snapshot, has_boot_files: *has_boot_files };
