@@ -462,6 +462,12 @@ impl Primary {
         self.gate.hold(HeldOutput { output, held_since: now });
     }
 
+    /// Tells a successor where its machine is, after it has held the outputs that it repeats. A heartbeat may be due
+    /// before its first flush, and the followers are at that icount already.
+    pub fn resume_at(&mut self, icount: Icount) {
+        self.advance_icount(icount);
+    }
+
     /// Enforces a monotonic icount, which ensures that an output barrier follows every output that waits for it.
     fn advance_icount(&mut self, icount: Icount) {
         assert!(icount >= self.icount, "icount moves back from {} to {icount}", self.icount);

@@ -642,6 +642,7 @@ impl<M: Replayable> Standby<M> {
         while let Some((icount, output)) = self.unconfirmed.pop() {
             protocol.hold_output(now, icount, output);
         }
+        protocol.resume_at(self.machine.icount());
         let in_flight: BTreeSet<_> = self.in_flight.keys().copied().collect();
         let unlogged_completions = self.in_flight.into_values().flatten().collect();
         let mut active = Active::new(self.machine, protocol, self.config, now, unlogged_completions);

@@ -96,6 +96,20 @@ fn old_primary_is_a_backup_at_once_and_performs_each_request_once() {
 }
 
 #[test]
+fn old_primary_follows_a_successor_whose_first_record_is_a_heartbeat() {
+    let [mut old, mut new] = handed_over();
+    new.host.events.extend([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
+    while matches!(new.replicator, Replicator::Standby(_)) {
+        new.replicator.step(&mut new.host);
+    }
+    // A slow disk delays the successor for this long while it writes its label.
+    new.host.now += u64::try_from(test_config().protocol.heartbeat_interval.as_nanos()).expect("convert the interval");
+    exchange_messages(&mut old, &mut new);
+    assert_eq!(old.outcome, None);
+    assert_eq!([old.role(), new.role()], [Role::Backup, Role::Primary]);
+}
+
+#[test]
 fn old_primary_takes_over_from_a_successor_that_dies_after_its_claim() {
     let [mut old, _] = handed_over();
     old.run([Event::LinkLost(PEER)]);
