@@ -121,10 +121,10 @@ const SEEDS: &str = "
     echo \"repeat with: .ci/lab simulate --seeds 100 --from $from\"
     target/debug/pollux-lab simulate --seeds 100 --from \"$from\"";
 
-/// The run prints its seed. It has as many faults as start within its time, and at least one. A procedure of a user, a
-/// slow disk or a fault during a drain or a reboot could take the whole time, so only the soak has them.
+/// The run prints its seed. It has as many faults as start within its time, and at least one. A user's procedure or a
+/// fault that takes long to detect could use the whole time, so only the soak has them.
 const CHAOS: &str = "target/debug/pollux-lab --pollux target/release/pollux chaos --minutes 0.7 --except \
-    slow-disk,during-drain,during-reboot,\
+    one-way-loss,slow-disk,during-drain,during-reboot,\
     replace-host,stop-start,remove-run,add-volume,export-import,resize-idle,live-volume,rejoin-host";
 
 const CLUSTER: &str = "target/debug/pollux-lab --pollux target/release/pollux cluster double --rounds 2";
