@@ -155,6 +155,14 @@ impl Disk {
         }
     }
 
+    /// Returns how much longer than usual a label takes that is written now.
+    pub(crate) fn label_latency_ns(&self, now_ns: u64) -> u64 {
+        match self.fault {
+            Some((until, DiskFault::Slow(extra))) if now_ns < until => extra,
+            _ => 0,
+        }
+    }
+
     /// Returns the injected extra latency for a request that starts now.
     pub(crate) fn extra_latency_ns(&self, now_ns: u64) -> u64 {
         match self.fault {

@@ -256,6 +256,8 @@ impl HostIo for SimIo<'_> {
     }
 
     fn open_fences(&mut self, _generation: Generation) {
+        // The replication loop waits until the disks have their label.
+        self.spent_ns += self.sim.hosts[self.host_id].disk.label_latency_ns(self.now_ns());
         self.update_fence(Fence::open);
         self.sim.stats.takeovers[self.host_id] += 1;
         self.sim.last_primary = self.host_id;

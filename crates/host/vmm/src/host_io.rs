@@ -15,6 +15,7 @@ pub(crate) mod orbit_port;
 pub(crate) mod recorder;
 mod repair;
 mod reporting;
+pub(crate) mod spare_links;
 #[cfg(test)]
 mod tests;
 

@@ -10,5 +10,4 @@ pub(crate) mod pairing;
 pub(crate) mod progress;
 pub(crate) mod receiver;
 pub(crate) mod reprotect;
-pub(crate) mod spare_links;
 mod throttle;

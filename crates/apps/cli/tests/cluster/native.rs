@@ -189,6 +189,31 @@ fn switchover_keeps_both_processes_and_a_failover_still_works() {
 }
 
 #[test]
+fn switchover_keeps_two_backups_with_every_strategy() {
+    let cluster = Cluster::start(3);
+    let port = free_port();
+    let volume = path_in(cluster.directory(), "data.img");
+    run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M --backups 2"));
+    let mut session = Session::open(0, port);
+    let mut counts = 1..;
+    cluster.wait_for_primary_and_backup();
+    let pids = || [0, 1, 2].map(|host| cluster.status(host).pid);
+    let first_pids = pids();
+    for strategy in ["lockstep", "checkpoint", "remus"] {
+        cluster.run_ok(0, &["protect", "vm", "--strategy", strategy]);
+        for _ in 0..2 {
+            let [old_primary, _] = cluster.wait_for_primary_and_backup();
+            cluster.run_ok(0, &["switchover", "vm"]);
+            assert_eq!(session.request("add"), counts.next().map(|count| count.to_string()));
+            assert_ne!(cluster.wait_for_primary_and_backup()[0], old_primary);
+            assert_eq!(pids(), first_pids, "{strategy}");
+        }
+    }
+    cluster.run_ok(0, &["test-failover", "vm"]);
+    assert_eq!(session.request("add"), counts.next().map(|count| count.to_string()));
+}
+
+#[test]
 fn checkpoints_keep_connections_and_volumes_through_takeovers() {
     let cluster = Cluster::start(3);
     let port = free_port();

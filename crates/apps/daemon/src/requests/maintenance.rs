@@ -88,7 +88,8 @@ impl<S: Store> Handler<S> {
             match &snapshot.error {
                 None => read_at = Instant::now(),
                 Some(_) if self.shared.lock().is_disk_hung() => {
-                    return self.show_losses(view, started, "this host's disk does not respond");
+                    // The view is as old as the fault, and the replicas may have been replaced since.
+                    return self.show_progress("no move is awaited, because this host's disk does not respond".into());
                 }
                 Some(_) if read_at.elapsed() < STORE_TIMEOUT => {}
                 Some(error) => return self.show_losses(view, started, &error.to_line()),

@@ -3,13 +3,13 @@
 //!
 //! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that it uses
 //! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
-//! the replica is busy gets a busy response, unless it opens a [spare link](super::spare_links).
+//! the replica is busy gets a busy response, unless it opens a [spare link](crate::host_io::spare_links).
 
 use crate::hints::error_line;
+use crate::host_io::spare_links::SpareLinks;
 use crate::host_settings::HostSettings;
 use crate::join::pairing;
 use crate::join::pairing::PairingSession;
-use crate::join::spare_links::SpareLinks;
 use anyhow::{Context, Result};
 use pollux_api::describe;
 use pollux_api::shared_port::{self, SharedListener};

@@ -2,9 +2,9 @@
 //! label operations of [`PrimaryHost`] do nothing here. (A label records which primary last wrote a disk.)
 
 use crate::host_io::join_state::NewBackup;
+use crate::host_io::spare_links::connect;
 use crate::join::machine_copy::CopyHandle;
 use crate::join::pairing::PrimaryHost;
-use crate::join::spare_links::connect;
 use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_protocol::ClaimResult;
