@@ -158,6 +158,8 @@ pub struct Backup {
     takeover_not_before: HostTime,
     /// Whether this host can reach the network on which the workload serves clients (the service network).
     has_network: bool,
+    /// Whether this host's disks have completed no request for a failure timeout, although one is in progress.
+    is_disk_stalled: bool,
     messages: VecDeque<Message>,
     commands: VecDeque<BackupCommand>,
 }
@@ -196,6 +198,7 @@ impl Backup {
             stall_detector,
             takeover_not_before: HostTime(0),
             has_network: true,
+            is_disk_stalled: false,
             messages: VecDeque::new(),
             commands: VecDeque::new(),
         }
@@ -385,7 +388,7 @@ impl Backup {
             (State::Backup, Trigger::PrimaryGone(_)) if !self.has_heard_from_primary => self.halt(HaltReason::NoMessageFromPrimary),
             (State::Backup, Trigger::PrimaryGone(now)) => {
                 self.defer_takeover_until_lease_expiry();
-                self.start_claim(now, self.has_network);
+                self.start_claim(now, self.has_network && !self.is_disk_stalled);
             }
             // Claim immediately, even without the service network: the primary does not compete after a
             // handover.
@@ -468,11 +471,25 @@ impl Backup {
                     self.messages.retain(|message| !matches!(message, Message::Network { .. }));
                     self.messages.push_back(Message::Network { generation, reachable });
                 }
-                State::Claiming(claim) if reachable => claim.handle_network_restored(now),
+                State::Claiming(claim) if reachable => claim.end_delay(now),
                 State::Claiming(_) | State::Draining(_) | State::Ending | State::Active | State::Halted => {}
             }
         }
         self.check_invariants();
+    }
+
+    /// Records for how long this host's disks have been busy without a completion. After a failure timeout, a claim is
+    /// delayed as without the service network, so that a primary whose disks work wins.
+    pub fn handle_disk_wait(&mut self, now: HostTime, wait: Duration) {
+        let was_stalled = self.is_disk_stalled;
+        self.is_disk_stalled = wait >= self.config.failure_timeout;
+        let has_recovered = was_stalled && !self.is_disk_stalled;
+        if let State::Claiming(claim) = &mut self.state
+            && has_recovered
+            && self.has_network
+        {
+            claim.end_delay(now);
+        }
     }
 
     /// Tells the primary how long this host's disks need for one request ([`crate::DiskTimer`]).

@@ -49,8 +49,8 @@ impl PendingClaim {
         Self { requested, retry, max_retry, next_attempt_at, is_sent: false }
     }
 
-    /// Cancels the delay because clients can reach this host again.
-    pub(crate) fn handle_network_restored(&mut self, now: HostTime) {
+    /// Cancels the delay because this host could serve clients again.
+    pub(crate) fn end_delay(&mut self, now: HostTime) {
         self.next_attempt_at = now;
     }
 
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(attempt_times(&mut new_claim(false), 0..120), [100]);
         let mut claim = new_claim(false);
         assert_eq!(attempt_times(&mut claim, 0..50), []);
-        claim.handle_network_restored(HostTime(50));
+        claim.end_delay(HostTime(50));
         assert_eq!(attempt_times(&mut claim, 50..60), [50]);
     }
 }

@@ -55,6 +55,8 @@ pub struct DiskTimer {
     /// The busy time of the incomplete group of requests, and of the two groups before it.
     group_time: Duration,
     last_groups: [Duration; 2],
+    /// The busy time since the last completion.
+    wait: Duration,
     /// The time of the last observation, if a request was in progress then.
     busy_at: Option<HostTime>,
     reported: Duration,
@@ -68,12 +70,14 @@ impl DiskTimer {
             let elapsed = now.since(busy_at).min(MAX_OBSERVATION_INTERVAL);
             self.busy_time += elapsed;
             self.group_time += elapsed;
+            self.wait += elapsed;
         }
         self.busy_at = is_busy.then_some(now);
     }
 
     /// Records that a request has completed.
     pub fn handle_completion(&mut self) {
+        self.wait = Duration::ZERO;
         self.completions += 1;
         if self.completions.is_multiple_of(GROUP_SIZE) {
             self.last_groups = [self.last_groups[1], self.group_time];
@@ -83,6 +87,12 @@ impl DiskTimer {
             self.completions /= 2;
             self.busy_time /= 2;
         }
+    }
+
+    /// Returns for how long the disks have been busy without a completion.
+    #[must_use]
+    pub fn wait(&self) -> Duration {
+        self.wait
     }
 
     /// Returns the time for one request, if it differs by more than half from what the primary knows.
@@ -139,6 +149,8 @@ pub(crate) struct ReplayBacklog {
     performed: u32,
     /// When the guest was last entitled to a completion beyond the budget.
     entitled_at: HostTime,
+    /// Since when the backup has lacked requests without performing any.
+    waiting_since: Option<HostTime>,
     over_bound: Option<Episode>,
     over_budget: Option<Episode>,
 }
@@ -162,6 +174,7 @@ impl ReplayBacklog {
     pub(crate) fn handle_executed(&mut self, executed: Lsn) {
         while self.completions.front().is_some_and(|lsn| *lsn <= executed) {
             self.completions.pop_front();
+            self.waiting_since = None;
             // A long time within the budget must not allow a burst beyond it.
             self.performed = (self.performed + 1).min(REQUESTS_PER_COMPLETION);
         }
@@ -178,6 +191,11 @@ impl ReplayBacklog {
         }
     }
 
+    /// Returns for how long the backup has lacked requests without performing any, as of the last [`Self::observe`].
+    pub(crate) fn waiting_time(&self, now: HostTime) -> Duration {
+        self.waiting_since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
     /// Returns how long the backup's disks need for the requests that they lack.
     pub(crate) fn disk_time(&self) -> Duration {
         self.request_time.saturating_mul(u32::try_from(self.completions.len()).unwrap_or(u32::MAX))
@@ -190,6 +208,9 @@ impl ReplayBacklog {
 
     /// Updates the verdict. `excess` is the rest of the replay, without what the strategy itself leaves to a takeover.
     pub(crate) fn observe(&mut self, now: HostTime, excess: Duration, is_over_budget: bool, bound: Duration) {
+        if !self.completions.is_empty() {
+            self.waiting_since.get_or_insert(now);
+        }
         if excess > bound {
             self.over_bound = Some(Episode::extended(self.over_bound, now));
         } else if self.pace(bound) != Some(BackupPace::Behind) {

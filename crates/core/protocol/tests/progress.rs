@@ -204,6 +204,18 @@ fn isolated_replica_delays_its_claim() {
 }
 
 #[test]
+fn backup_delays_its_claim_while_its_disk_is_stalled() {
+    let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
+    b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
+    b.handle_disk_wait(at(1), ProtocolConfig::default().failure_timeout);
+    b.handle_link_lost(at(2), PEER);
+    assert_eq!((drain(|| b.poll_command()), b.next_timeout()), (vec![], Some(at(2_002))));
+    b.handle_disk_wait(at(3), core::time::Duration::ZERO);
+    b.handle_tick(at(3));
+    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Claim(GENERATION_2)], "a request has completed");
+}
+
+#[test]
 fn isolated_backup_claims_immediately_on_handover() {
     let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     b.handle_network(at(0), false);

@@ -193,7 +193,7 @@ impl<M: Replayable> Active<M> {
         self.advance_checkpoint(io, now, false);
         self.limit_tracking();
         self.throttle_disks(now);
-        self.request_checkpoint_for_disks();
+        self.request_checkpoint_for_disks(now);
         if self.continue_capture(io) {
             return Err(NextStep::Continue);
         }
@@ -431,6 +431,7 @@ impl<M: Replayable> Active<M> {
                     }
                     io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
                     self.digests.handle_joined();
+                    self.handover.restart_exchange();
                     io.finish_join(Ok(()));
                 }
                 PrimaryCommand::JoinFailed(reason) => io.finish_join(Err(reason)),

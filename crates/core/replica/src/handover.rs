@@ -81,9 +81,14 @@ impl HandoverState {
         }
     }
 
-    /// Re-enables automatic handover, because the backups have changed. An exchange that has not begun starts over.
+    /// Re-enables automatic handover, because the backups have changed.
     pub(crate) fn handle_claim_won(&mut self) {
         self.has_failed = false;
+        self.restart_exchange();
+    }
+
+    /// Makes an exchange that is being prepared start over, so that it includes the current backups.
+    pub(crate) fn restart_exchange(&mut self) {
         if let Some(pending @ HandoverRequest { method: Method::Exchange(_), .. }) = &mut self.pending {
             pending.method = Method::Undecided;
         }

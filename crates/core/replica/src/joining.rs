@@ -152,6 +152,10 @@ impl<M: Replayable> Active<M> {
         if !matches!(role, Role::Unprotected | Role::Primary) || self.shutdown.has_exited() {
             return JoinStart::Unavailable;
         }
+        // A handover would end the join, and its digest would follow the successor's last record.
+        if self.handover.is_pending() {
+            return JoinStart::Retry;
+        }
         if is_between_steps(&self.machine) {
             self.wants_step_boundary = true;
             self.force_step_boundary = true;

@@ -258,6 +258,7 @@ impl<M: Replayable> Standby<M> {
     fn measure_disks(&mut self, now: HostTime) {
         let is_installing = self.install.as_ref().is_some_and(CheckpointInstall::has_requests_in_flight);
         self.disk_timer.observe(now, is_installing || self.in_flight.values().any(Option::is_none));
+        self.protocol.handle_disk_wait(now, self.disk_timer.wait());
         if let Some(request_time) = self.disk_timer.poll_report(now) {
             self.protocol.report_disk_latency(request_time);
         }

@@ -262,7 +262,8 @@ impl Simulation {
     /// fault.
     fn is_failing_over(&self) -> bool {
         let any_has_role = |role| self.hosts.iter().any(|host| host.state == ProcessState::Running(role));
-        any_has_role(Role::Claiming) || any_has_role(Role::Unprotected) && any_has_role(Role::Backup)
+        let is_deciding = any_has_role(Role::Claiming) || any_has_role(Role::HandingOver);
+        is_deciding || any_has_role(Role::Unprotected) && any_has_role(Role::Backup)
     }
 
     /// Returns whether the VM has all its backups.
@@ -443,7 +444,7 @@ impl Simulation {
         let lease = io.lease_expiry;
         if status.role == Role::Primary {
             let is_behind = replicator.slow_backups().iter().any(|(_, pace)| *pace == BackupPace::Behind);
-            self.checks.replay.is_reported_behind = is_behind;
+            self.checks.replay.handle_verdict(end_ns, is_behind);
         }
         let process = self.hosts[host_id].process_id(host_id);
         let host = &mut self.hosts[host_id];

@@ -29,7 +29,7 @@ impl Primary {
             if let State::Claiming(claim) = &mut self.state
                 && reachable
             {
-                claim.handle_network_restored(now);
+                claim.end_delay(now);
             }
         }
         self.check_invariants();

@@ -28,6 +28,14 @@ impl Primary {
         self.peers.iter().all(|peer| peer.replay.admits_completion(budget))
     }
 
+    /// Returns whether a backup has lacked disk requests for so long that the speed of its disks must be measured again.
+    /// Checkpoints follow the guest's execution time, of which a guest that waits for its disk has little.
+    #[must_use]
+    pub fn has_old_disk_requests(&self, now: HostTime) -> bool {
+        let budget = self.disk_budget();
+        self.peers.iter().any(|peer| peer.replay.waiting_time(now) > budget)
+    }
+
     /// Records that the guest sees a request to a replicated disk complete. Call this before the completion is logged.
     pub fn handle_disk_completion(&mut self) {
         for peer in &mut self.peers {

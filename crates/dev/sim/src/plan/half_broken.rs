@@ -51,15 +51,21 @@ impl Plan {
         self.add(SLOW_BACKUP_CRASH_NS, crash);
     }
 
-    /// Returns whether one host of two loses the client network for good, and a host has another fault as well. The replica
-    /// that remains may then be the one that no client reaches.
+    /// Returns whether one host of two is broken for good, and another fault may then cause an election. The broken host can
+    /// win it if nothing has shown its fault yet, such as a disk that hangs while it has no request.
     pub(crate) fn has_no_sound_host(&self) -> bool {
-        let any_fault = |matches: fn(&FaultKind) -> bool| self.real_faults().any(matches);
-        let loses_clients = any_fault(|kind| matches!(kind, FaultKind::ClientNetworkCut { for_ns: FOREVER_NS, .. }));
-        let is_half_broken = any_fault(|kind| {
+        let is_permanent = |kind: &&FaultKind| {
+            matches!(
+                kind,
+                FaultKind::ClientNetworkCut { for_ns: FOREVER_NS, .. }
+                    | FaultKind::Disk { for_ns: FOREVER_NS, fault: DiskFault::Hangs, .. }
+            )
+        };
+        let is_half_broken = |kind: &FaultKind| {
             matches!(kind, FaultKind::Disk { .. } | FaultKind::Cut { .. } | FaultKind::LoseLargeFrames { .. })
-        });
-        !self.has_spares() && loses_clients && is_half_broken
+        };
+        let (permanent, others): (Vec<_>, Vec<_>) = self.real_faults().partition(is_permanent);
+        !self.has_spares() && !permanent.is_empty() && others.into_iter().any(is_half_broken)
     }
 
     /// Returns the setting [`pollux_protocol::ProtocolConfig::max_replay`].
