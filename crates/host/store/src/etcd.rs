@@ -36,8 +36,10 @@ use pollux_arbiter::{
 use pollux_types::{Generation, Hint};
 use serde_json::{Value, json};
 
-/// This many reads of a claim fill several frames in each direction.
-const PADDING_READS: usize = 32;
+/// More than a jumbo frame, and less than TCP's initial window (RFC 6928), so that it needs one round trip.
+const PADDING_BYTES: usize = 10_000;
+/// A broken link may cost etcd its leader. The second attempt outlasts that election.
+const PADDED_ATTEMPTS: u32 = 2;
 
 /// A store in etcd. It implements primary election (`Arbiter`) and `KvStore`.
 #[derive(Clone, Debug)]
@@ -333,6 +335,27 @@ impl EtcdStore {
     }
 }
 
+impl EtcdStore {
+    /// Passes a write of `value` through etcd's log, without changing the store. Returns the results of `reads`.
+    fn try_write(&mut self, vm: &str, value: &[u8], reads: Vec<Value>) -> Result<Vec<Vec<KeyValue>>, EtcdError> {
+        // No revision is negative, so the condition fails. etcd still checks the permissions and the quota.
+        let key = self.claim_key(vm, Generation(0));
+        let never = json!({ "key": encode_bytes(&key), "target": "CREATE", "result": "LESS", "create_revision": "0" });
+        Ok(self.transact(vec![never], vec![put(&key, value)], reads)?.response.results)
+    }
+
+    /// Performs the `reads` before a claim. They take seconds on a host whose link loses full frames, so that a sound
+    /// host wins. Only a write shows that, because a member on the same host serves a read with small frames alone.
+    fn read_after_full_frames(&mut self, vm: &str, reads: Vec<Value>) -> Result<Vec<Vec<KeyValue>>, EtcdError> {
+        for _ in 0..PADDED_ATTEMPTS {
+            if let Ok(found) = self.try_write(vm, &[0; PADDING_BYTES], reads.clone()) {
+                return Ok(found);
+            }
+        }
+        Ok(self.read(reads)?.1)
+    }
+}
+
 impl Arbiter for EtcdStore {
     type Error = EtcdError;
 
@@ -344,10 +367,7 @@ impl Arbiter for EtcdStore {
         let key = self.claim_key(&requested.vm, requested.generation);
         let predecessor = requested.generation.0.checked_sub(1).map(Generation);
         let predecessor = self.claim_key(&requested.vm, predecessor.unwrap_or(MAX_GENERATION));
-        // A host whose link loses full frames could not serve, so it claims only after a read of several frames has failed.
-        let reads = vec![get(&predecessor), get(&key)];
-        let padded_reads = [reads.clone(), vec![get(&predecessor); PADDING_READS]].concat();
-        let (_, found) = self.read(padded_reads).or_else(|_| self.read(reads))?;
+        let found = self.read_after_full_frames(&requested.vm, vec![get(&predecessor), get(&key)])?;
         let first = |index: usize| found.get(index).and_then(|found| found.first());
         if !has_predecessor(self.parse_claim(first(0))?.as_ref(), requested) {
             tracing::warn!(
@@ -404,11 +424,7 @@ impl Arbiter for EtcdStore {
     fn probe(&mut self, vm: &str) -> Result<(), EtcdError> {
         // An open connection would hide a certificate that has expired.
         self.gateway.close_connections();
-        // No revision is negative, so the condition fails and the store does not grow. etcd still writes the transaction
-        // to its log, and checks its permissions and the quota.
-        let key = self.claim_key(vm, Generation(0));
-        let never = json!({ "key": encode_bytes(&key), "target": "CREATE", "result": "LESS", "create_revision": "0" });
-        self.transact(vec![never], vec![put(&key, b"probe")], Vec::new()).map(drop)
+        self.try_write(vm, b"probe", Vec::new()).map(drop)
     }
 }
 
