@@ -37,6 +37,9 @@ pub fn run(args: DrainArgs, global: &GlobalArgs) -> Result<()> {
     if args.undo {
         daemon.undo_drain(&host)?;
         wait_until_open(&daemon, &host)?;
+        if let Some(fault) = fault_of(&daemon, &host)? {
+            return global.print_message(format_args!("{host} is no longer drained, but it is faulty: {fault}"));
+        }
         return global.print_message(format_args!("{host} accepts replicas and connections again"));
     }
     let job = daemon.drain(&host)?;
@@ -64,10 +67,19 @@ pub fn run(args: DrainArgs, global: &GlobalArgs) -> Result<()> {
     global.print(&serde_json::json!({ "message": message, "connections": connections }), &message)
 }
 
-/// Waits until `host` accepts clients again, so that a script can drain the next one. A host that is down does so later.
+/// Returns why `host` is faulty. Its daemon may then be unable to tell its gateway of a drain, or of its end.
+fn fault_of(daemon: &DaemonClient, host: &HostName) -> Result<Option<String>, Error> {
+    Ok(daemon.hosts()?.hosts.into_iter().find(|info| info.name == *host).and_then(|info| info.fault))
+}
+
+/// Waits until `host` accepts clients again, so that a script can drain the next one. A host that is down or faulty does so
+/// later.
 fn wait_until_open(daemon: &DaemonClient, host: &HostName) -> Result<(), Error> {
     let started = Instant::now();
     while daemon.connections(host).is_ok_and(|connections| connections.accepts_clients == Some(false)) {
+        if fault_of(daemon, host)?.is_some() {
+            break;
+        }
         if started.elapsed() > GATEWAY_TIMEOUT {
             let error = Error::new(ErrorCode::StateNotReached, format!("{host} still refuses new connections"));
             return Err(error.hint("check that it reaches the store, and does not shut down"));
@@ -98,7 +110,7 @@ fn wait_for_connections(
     let started = Instant::now();
     loop {
         let connections = daemon.connections(host)?;
-        if connections.accepts_clients == Some(true) {
+        if connections.accepts_clients == Some(true) && fault_of(daemon, host)?.is_none() {
             if started.elapsed() > GATEWAY_TIMEOUT {
                 let error = Error::new(ErrorCode::StateNotReached, format!("{host} still accepts new connections"));
                 return Err(error.hint("check that it reaches the store, and that the drain was not undone"));

@@ -156,7 +156,9 @@ impl Supervisor {
             self.unrouted.clear();
             return Ok(());
         }
-        let file = File::options().create(true).append(true).mode(0o600).open(plan::path(&self.dir, "lock"))?;
+        let lock = plan::path(&self.dir, "lock");
+        // A gateway that runs is also supervised on a read-only file system.
+        let file = File::open(&lock).or_else(|_| File::options().create(true).append(true).mode(0o600).open(&lock))?;
         let is_running = flock(&file, FlockOperation::NonBlockingLockExclusive).is_err();
         if is_running && Instant::now() >= self.status_at {
             self.check_status();
