@@ -13,7 +13,7 @@ use pollux_cluster::*;
 use std::time::Duration;
 use world::half_broken::DETECTION_TICKS;
 use world::{
-    HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name,
+    DiskName, HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name,
 };
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
@@ -25,7 +25,10 @@ fn env_number(name: &str) -> Option<u64> {
 
 #[test]
 fn random_faults_end_in_a_protected_cluster() {
-    run_seeds(|seed| Simulation::with_disks(seed).run());
+    run_seeds(|seed| match seed % 11 {
+        0..=3 => Simulation::with_volumes(seed, 2 + seed as usize % 11 % 2).run(),
+        _ => Simulation::with_disks(seed).run(),
+    });
 }
 
 /// In this seed, an operator recovers a workload two seconds after a restore. The host with the newest disk is cut off, but
@@ -67,12 +70,31 @@ fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration)
         if !is_forked(cluster) {
             break;
         }
-        let history = &cluster.histories[&workload_name(name)];
+        let history = &cluster.histories[name];
         assert!(history.restores > 0 || history.has_wrong_disks, "a fork has no cause: {}", cluster.describe());
         let primary = cluster.store.view.disk_host(cluster.workload(name)).clone();
         cluster.recover(name, &primary.0, true);
     }
     is_protected(cluster)
+}
+
+/// Creates the volumes that the store lacks, if the workload's hint advises that. Returns whether it does.
+fn create_missing_volumes(cluster: &mut SimCluster, name: &str) -> bool {
+    let is_advised = cluster.diagnose(name).hint.is_some_and(|hint| hint.contains("volume create"));
+    if is_advised {
+        for volume in cluster.volume_names(name) {
+            cluster.create_volume(&volume);
+        }
+    }
+    is_advised
+}
+
+/// Recovers the workload from its newest copy, or else from the first one that is accepted. Returns whether one was.
+fn recover_from_any_copy(cluster: &mut SimCluster, name: &str) -> bool {
+    let view = &cluster.store.view;
+    let newest = view.newest_copy(cluster.workload(name)).map(|(host, _)| host);
+    let hosts = Vec::from_iter(newest.into_iter().chain(view.recovery_candidates(cluster.workload(name))).cloned());
+    hosts.iter().any(|host| cluster.recover(name, &host.0, true))
 }
 
 struct Simulation {
@@ -104,10 +126,31 @@ impl Simulation {
         for (workload, host) in WORKLOADS.iter().zip(HOSTS) {
             simulation.cluster.create_workload(workload, host);
         }
-        simulation.cluster.workload_mut(WORKLOADS[1]).requirements.has_published_ports = true;
-        simulation.saved_store = simulation.cluster.save_store();
-        simulation.saved_hosts = HOSTS.map(|name| simulation.cluster.save_host(name));
-        simulation
+        simulation.with_saved_state()
+    }
+
+    /// Returns a cluster whose first workload has `count` named volumes.
+    fn with_volumes(seed: u64, count: usize) -> Self {
+        let mut simulation = Self::new(seed);
+        simulation.cluster.volume_count = count;
+        simulation.cluster.run_with_volumes(WORKLOADS[0], HOSTS[0]);
+        simulation.cluster.create_workload(WORKLOADS[1], HOSTS[1]);
+        simulation.with_saved_state()
+    }
+
+    fn with_saved_state(mut self) -> Self {
+        self.cluster.workload_mut(WORKLOADS[1]).requirements.has_published_ports = true;
+        self.saved_store = self.cluster.save_store();
+        self.saved_hosts = HOSTS.map(|name| self.cluster.save_host(name));
+        self
+    }
+
+    /// Returns one of the disks of `workload`.
+    fn choose_disk(&mut self, workload: &str) -> DiskName {
+        let mut disks = self.cluster.volume_names(workload);
+        disks.retain(|disk| self.cluster.histories.contains_key(disk));
+        let slot = if disks.len() > 1 { self.cluster.random.below(disks.len() as u64) } else { 0 };
+        disks.swap_remove(slot as usize)
     }
 
     fn run(mut self) {
@@ -219,24 +262,25 @@ impl Simulation {
 
     /// Injects a fault after which a disk, the store or a host's credentials are wrong instead of missing.
     fn make_wrong(&mut self, name: &str, workload: &str) {
+        let disk = &self.choose_disk(workload);
         let cluster = &mut self.cluster;
         let index = HOSTS.iter().position(|host| *host == name).expect("find the host");
         let primary = cluster.primary_host(workload).unwrap_or(host(name));
         let kind = cluster.random.below(10);
         if env_number("POLLUX_CLUSTER_SEED").is_some() {
-            println!("  wrong {kind}");
+            println!("  wrong {kind}, {disk}");
         }
         match kind {
             0 => cluster.host_mut(name).has_bad_credentials = true,
             1 => {
-                cluster.interrupt_commit(workload, name);
+                cluster.interrupt_commit(disk, name);
                 self.start_some_hosts();
             }
             2 => self.saved_hosts = HOSTS.map(|name| cluster.save_host(name)),
             _ if !self.is_destructive => {}
-            3 => cluster.damage_block(name, workload),
+            3 => cluster.damage_block(name, disk),
             4 => cluster.rebuild_store(),
-            5 => cluster.clone_disk(&primary.0, name, workload),
+            5 => cluster.clone_disk(&primary.0, name, disk),
             _ => {
                 // The primary's disk matters most, and only if no backup takes over.
                 let is_total = cluster.random.below(2) == 0;
@@ -247,8 +291,9 @@ impl Simulation {
                 }
                 let writes = 1 << cluster.random.below(8);
                 match kind {
-                    6 => cluster.damage_metadata(name, workload),
-                    7 => cluster.lose_writes(if is_total { &primary.0 } else { name }, workload, writes),
+                    6 if cluster.volume_count > 1 && writes < 8 => cluster.lose_image(name, disk),
+                    6 => cluster.damage_metadata(name, disk),
+                    7 => cluster.lose_writes(if is_total { &primary.0 } else { name }, disk, writes),
                     _ => cluster.restore_host(name, &self.saved_hosts[index]),
                 }
                 self.start_some_hosts();
@@ -336,9 +381,16 @@ impl Simulation {
             // Follow the hints: restart it, and otherwise continue from the newest copy.
             cluster.change(name, WorkloadState::request_start);
             wait_until_protected(cluster, name, Duration::from_secs(40));
-            let newest = cluster.store.view.newest_copy(cluster.workload(name)).map(|(host, _)| host.clone());
-            let Some(newest) = newest else { return };
-            cluster.recover(name, &newest.0, true);
+            if create_missing_volumes(cluster, name) {
+                wait_until_protected(cluster, name, Duration::from_secs(80));
+            }
+            if !recover_from_any_copy(cluster, name) && cluster.primary_host(name).is_none() {
+                let is_complete = |disk: &DiskName| !cluster.hosts_with_volume(disk).is_empty();
+                let has_copy = cluster.store.view.newest_copy(cluster.workload(name)).is_some()
+                    || cluster.volume_names(name).iter().all(is_complete);
+                assert!(!has_copy, "{name} cannot be recovered: {}", cluster.describe());
+                return;
+            }
             let has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
             assert!(has_recovered, "{name} does not recover: {}", cluster.describe());
         }

@@ -131,11 +131,11 @@ fn abandoned_copy_is_set_aside() {
     cluster.kill_host("a");
     cluster.start_host("b");
     assert_down(&mut cluster, "on a, which is down");
-    let newest = cluster.histories[&workload_name("vm")].acknowledged;
+    let newest = cluster.histories["vm"].acknowledged;
     assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));
     cluster.start_host("a");
     assert!(converges_to(&mut cluster, "b", "a"), "{}", cluster.describe());
-    assert_eq!(cluster.hosts[&host("a")].set_aside, [(workload_name("vm"), newest)]);
+    assert_eq!(cluster.hosts[&host("a")].set_aside, [("vm".into(), newest)]);
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn replaced_primary_is_killed_when_its_host_returns() {
 fn lost_or_older_disk_is_not_replaced_silently() {
     for is_lost in [true, false] {
         let mut cluster = protected_cluster();
-        let old_disk = cluster.directory_mut("a", "vm").disk.clone();
+        let old_disk = cluster.directory_mut("a", "vm").disks.clone();
         cluster.change("vm", WorkloadState::request_start);
         cluster.run_for(10);
         cluster.change("vm", WorkloadState::request_stop);
@@ -170,7 +170,7 @@ fn lost_or_older_disk_is_not_replaced_silently() {
         // The other copy lacks the last write, so that it is not proved to lose nothing.
         cluster.lose_writes("b", "vm", 1);
         cluster.start_host("b");
-        cluster.directory_mut("a", "vm").disk = if is_lost { None } else { old_disk };
+        cluster.directory_mut("a", "vm").disks = if is_lost { Default::default() } else { old_disk };
         cluster.change("vm", WorkloadState::request_start);
         assert_down(&mut cluster, "are gone");
         assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));
@@ -240,7 +240,7 @@ fn incomplete_copy_cannot_be_chosen() {
     let mut cluster = protected_cluster();
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
-    if let Some(disk) = &mut cluster.directory_mut("b", "vm").disk {
+    if let Some(disk) = cluster.any_disk_mut("b", "vm") {
         disk.copy.is_incomplete = true;
     }
     cluster.run_for(2);
@@ -380,7 +380,7 @@ fn idle_copy_in_doubt_is_not_deleted() {
         [|disk| disk.copy.must_be_kept = true, remove_label, |disk| disk.copy.is_damaged = true];
     for (index, doubt) in doubts.into_iter().enumerate() {
         let mut cluster = cluster_with_idle_copy();
-        doubt(cluster.directory_mut("c", "vm").disk.as_mut().expect("the host has a disk"));
+        doubt(cluster.any_disk_mut("c", "vm").expect("the host has a disk"));
         fail_over_and_back(&mut cluster, 6);
         assert!(cluster.disk("c", "vm").is_some(), "case {index}");
     }
@@ -407,7 +407,7 @@ fn copy_that_a_clone_has_refused_to_overwrite_is_set_aside() {
     cluster.member_mut("c").draining = true;
     cluster.kill_host("b");
     cluster.run_for(5);
-    if let Some(disk) = &mut cluster.directory_mut("b", "vm").disk {
+    if let Some(disk) = cluster.any_disk_mut("b", "vm") {
         disk.copy.must_be_kept = true;
     }
     cluster.start_host("b");
@@ -425,7 +425,7 @@ fn running_workload_is_protected_again_in_a_rebuilt_store() {
     assert_eq!(cluster.diagnose("vm").state, State::Degraded);
     assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
     cluster.assert_diagnoses();
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+    assert_eq!(cluster.histories["vm"].cold_starts, 1);
 }
 
 #[test]
@@ -437,7 +437,7 @@ fn backup_takes_over_in_a_rebuilt_store_once_all_hosts_have_reported() {
     assert_eq!(cluster.primary_host("vm"), None, "`a` may have continued alone");
     cluster.start_host("a");
     assert!(cluster.run_until(Duration::from_secs(30), is_protected), "{}", cluster.describe());
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+    assert_eq!(cluster.histories["vm"].cold_starts, 1);
 }
 
 #[test]
@@ -525,7 +525,7 @@ fn cluster_with_forgotten_takeover() -> SimCluster {
 #[test]
 fn replica_whose_successor_the_store_has_forgotten_never_serves() {
     let mut cluster = cluster_with_forgotten_takeover();
-    cluster.histories.get_mut(&workload_name("vm")).expect("find the history").may_be_split = false;
+    cluster.history_mut("vm").may_be_split = false;
     // As a restored witness does, the store serves the daemons before it decides a takeover.
     cluster.host_mut("a").has_bad_credentials = true;
     cluster.host_mut("a").is_partitioned = false;
@@ -548,5 +548,5 @@ fn fork_is_not_called_protected_until_an_operator_accepts_it() {
     assert!(cluster.recover("vm", "a", true));
     assert!(cluster.run_until(SHORT_TIMEOUT, is_protected), "{}", cluster.describe());
     assert_eq!(set_aside_copies(&cluster), [0, 1, 1]);
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+    assert_eq!(cluster.histories["vm"].cold_starts, 1);
 }

@@ -90,10 +90,10 @@ fn restart_waits_for_new_boot_files_also_across_a_failover() {
     assert!(converges_to(&mut cluster, "a", "c"));
     cluster.kill_host("a");
     cluster.run_for(10);
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+    assert_eq!(cluster.histories["vm"].cold_starts, 1);
     cluster.directory_mut("c", "vm").lacks_boot_files = false;
     cluster.run_for(5);
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 2);
+    assert_eq!(cluster.histories["vm"].cold_starts, 2);
 }
 
 #[test]

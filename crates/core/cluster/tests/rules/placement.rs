@@ -173,7 +173,7 @@ fn two_backups_survive_two_hosts_and_are_restored() {
     cluster.run_for(5);
     cluster.workload_mut("vm").requirements.backups = 1;
     assert!(cluster.run_until(SHORT_TIMEOUT, has_backups(1)));
-    assert_eq!(cluster.histories[&workload_name("vm")].cold_starts, 1);
+    assert_eq!(cluster.histories["vm"].cold_starts, 1);
 }
 
 #[test]

@@ -10,7 +10,7 @@ fn running_cluster(seed: u64, hosts: usize, has_volume: bool) -> SimCluster {
     let mut cluster = SimCluster::new(seed, &HOSTS[..hosts]);
     cluster.run_for(6);
     if has_volume {
-        cluster.run_with_volume("vm", "a");
+        cluster.run_with_volumes("vm", "a");
     } else {
         cluster.create_workload("vm", "a");
     }
@@ -26,7 +26,7 @@ fn stop(cluster: &mut SimCluster) {
 }
 
 fn serves_within(cluster: &mut SimCluster, seconds: u64) -> bool {
-    let acknowledged = |cluster: &SimCluster| cluster.histories[&workload_name("vm")].acknowledged;
+    let acknowledged = |cluster: &SimCluster| cluster.histories["vm"].acknowledged;
     let before = acknowledged(cluster);
     cluster.run_until(Duration::from_secs(seconds), |cluster| acknowledged(cluster) != before)
 }

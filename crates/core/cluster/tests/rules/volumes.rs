@@ -3,7 +3,7 @@
 use super::*;
 
 fn run_protected(cluster: &mut SimCluster, home: &str) {
-    cluster.run_with_volume("vm", home);
+    cluster.run_with_volumes("vm", home);
     wait_for(cluster, |cluster| cluster.diagnose("vm").state == State::Protected);
     cluster.run_for(6);
 }
@@ -83,7 +83,7 @@ fn intact_copy_survives_a_start_from_a_damaged_one() {
     let mut cluster = cluster_with_detached_volume();
     cluster.member_mut("b").draining = true;
     cluster.damage_block("a", "vm");
-    cluster.run_with_volume("vm", "a");
+    cluster.run_with_volumes("vm", "a");
     cluster.run_for(20);
     remove(&mut cluster);
     cluster.run_for(60);
@@ -97,13 +97,13 @@ fn volume_is_recovered_whenever_its_new_host_fails() {
         let data = cluster.any_disk("b", "vm").expect("b has a copy").data;
         // The first backup goes to the host without a copy.
         cluster.member_mut("b").draining = true;
-        cluster.run_with_volume("vm", "a");
+        cluster.run_with_volumes("vm", "a");
         cluster.run_until(world::TICK * ticks, |_| false);
         cluster.lose_disk("a");
         cluster.run_for(10);
         assert!(cluster.primary_host("vm").is_some() || cluster.recover("vm", "b", true), "{}", cluster.describe());
         wait_for(&mut cluster, |cluster| cluster.primary_host("vm").is_some());
-        let history = &cluster.histories[&world::workload_name("vm")];
+        let history = &cluster.histories["vm"];
         assert!(history.contains(history.acknowledged, data), "after {ticks} ticks");
     }
 }
@@ -202,7 +202,7 @@ fn cluster_with_restored_empty_volume(was_c_up: bool) -> SimCluster {
 fn host_that_has_only_read_the_store_notices_a_restore() {
     let mut cluster = cluster_with_restored_empty_volume(true);
     cluster.start_host("c");
-    cluster.run_with_volume("vm", "c");
+    cluster.run_with_volumes("vm", "c");
     cluster.run_for(20);
     assert!(cluster.diagnose("vm").cause.contains("a and b may have newer data"), "{}", cluster.describe());
 }
@@ -215,7 +215,7 @@ fn restore_stays_known_when_the_host_that_has_found_it_fails() {
     cluster.kill_host("c");
     cluster.lose_disk("b");
     cluster.start_host("b");
-    cluster.run_with_volume("vm", "b");
+    cluster.run_with_volumes("vm", "b");
     cluster.run_for(20);
     assert!(cluster.diagnose("vm").cause.contains("a and c may have newer data"), "{}", cluster.describe());
 }
@@ -233,15 +233,15 @@ fn waiting_backup_that_a_restored_store_does_not_know_is_stopped() {
 #[test]
 fn restore_that_no_host_could_notice_keeps_the_newer_copy_and_is_reported() {
     let mut cluster = cluster_with_restored_empty_volume(false);
-    let history = cluster.histories.get_mut(&workload_name("vm")).expect("find the history");
+    let history = cluster.history_mut("vm");
     history.may_be_split = true;
     let newest = history.acknowledged;
     cluster.start_host("c");
-    cluster.run_with_volume("vm", "c");
+    cluster.run_with_volumes("vm", "c");
     wait_for(&mut cluster, |cluster| cluster.primary_host("vm").is_some());
     cluster.start_host("a");
     cluster.run_for(30);
-    assert_eq!(cluster.hosts[&host("a")].set_aside, [(workload_name("vm"), newest)]);
+    assert_eq!(cluster.hosts[&host("a")].set_aside, [("vm".into(), newest)]);
     assert!(cluster.diagnose("vm").cause.contains("on a has writes"), "{}", cluster.describe());
     assert!(cluster.recover("vm", "c", true));
     wait_for(&mut cluster, |cluster| cluster.diagnose("vm").state == State::Protected);

@@ -1,7 +1,7 @@
-//! Random sequences of an operator's commands on a workload and its named volume, under all faults.
+//! Random sequences of an operator's commands on a workload and its one to three named volumes, under all faults.
 //!
 //! - No last intact copy is destroyed (`world::volumes`).
-//! - When the faults have ended, following the hints brings the workload back, if any host has a readable copy.
+//! - When the faults have ended, following the hints brings the workload back, if each volume has a readable copy.
 //! - A volume that no workload runs with then has two copies.
 //! - Once its files are deleted, each host has the space for another volume again.
 
@@ -16,20 +16,20 @@ const SMALL_FILES_BYTES: u64 = 1 << 20;
 
 #[test]
 fn random_commands_lose_no_volume() {
-    run_seeds(|seed| Simulation::new(seed).run_volume_commands());
+    run_seeds(|seed| Simulation::new(seed).run_volume_commands(1 + seed as usize % 11 % 3));
 }
 
 /// In this seed, a host reads a stale listing twice, just after `rm` and `run`.
 #[test]
 fn stale_listing_starts_no_backup_of_a_removed_workload() {
-    Simulation::new(10156).run_volume_commands();
+    Simulation::new(10156).run_volume_commands(1);
 }
 
 /// In this seed, a host goes down after it has launched a primary that cannot make its claim yet. An operator then tries to
 /// remove the workload, and to import other data into its volume.
 #[test]
 fn volume_stays_with_a_workload_that_may_still_start() {
-    Simulation::new(355_603_553).run_volume_commands();
+    Simulation::new(355_603_553).run_volume_commands(1);
 }
 
 /// Whether the workload exists, and accepts commands.
@@ -45,8 +45,9 @@ fn stop(cluster: &mut SimCluster) {
 }
 
 impl Simulation {
-    fn run_volume_commands(mut self) {
-        self.cluster.run_with_volume(NAME, HOSTS[0]);
+    fn run_volume_commands(mut self, volume_count: usize) {
+        self.cluster.volume_count = volume_count;
+        self.cluster.run_with_volumes(NAME, HOSTS[0]);
         for _ in 0..40 {
             let name = HOSTS[self.cluster.random.below(4) as usize];
             let kind = self.cluster.random.below(60);
@@ -56,7 +57,10 @@ impl Simulation {
             match kind {
                 0..=15 => self.inject_fault(kind, name, NAME),
                 16..=20 => self.make_wrong(name, NAME),
-                21..=22 if self.is_destructive => self.cluster.damage_block(name, NAME),
+                21..=22 if self.is_destructive => {
+                    let disk = self.choose_disk(NAME);
+                    self.cluster.damage_block(name, &disk);
+                }
                 21..=33 => self.repair(name),
                 _ if !self.cluster.accepts_writes() => {}
                 34..=42 if exists(&self.cluster) => self.command(kind - 34, name, NAME),
@@ -78,18 +82,31 @@ impl Simulation {
     }
 
     fn volume_command(&mut self, name: &str) {
+        let volume = self.choose_disk(NAME);
         let cluster = &mut self.cluster;
         let kind = cluster.random.below(20);
         if cluster.prints_steps {
-            println!("  command {kind}");
+            println!("  command {kind}, {volume}");
         }
         match kind {
-            0 => cluster.remove_volume(NAME, false),
+            0 => cluster.remove_volume(&volume, false),
             1 | 2 if self.is_destructive => _ = cluster.replace_host(name),
-            3..=6 if !exists(cluster) => cluster.import_volume(NAME, name),
-            _ if !exists(cluster) => cluster.run_with_volume(NAME, name),
+            3..=6 if !exists(cluster) => cluster.import_volume(&volume, name),
+            _ if !exists(cluster) => cluster.run_with_volumes(NAME, name),
             10 | 11 => cluster.leave_lost_host(NAME),
-            // `apply` takes the volume away. The next start gives it back.
+            12 if cluster.volume_count > 1 => cluster.import_volume(&volume, name),
+            // `apply` takes one volume away, or adds it in the first slot, and restarts the workload if that runs.
+            13..=16 if cluster.volume_count > 1 => cluster.change(NAME, |record| {
+                let volumes = &mut record.requirements.volumes;
+                match volumes.iter().position(|listed| *listed == volume) {
+                    Some(slot) => _ = volumes.remove(slot),
+                    None => volumes.insert(0, volume),
+                }
+                if record.requested.desired == DesiredState::Running {
+                    record.request_start();
+                }
+            }),
+            // `apply` takes all volumes away. The next start gives them back.
             3..=6 => cluster.change(NAME, |record| {
                 record.request_stop();
                 record.requested.is_removal_requested = false;
@@ -105,7 +122,7 @@ impl Simulation {
         }
     }
 
-    /// Sometimes changes what the volume, or its neighbour on the host `name`, needs.
+    /// Sometimes changes what the first volume, or its neighbour on the host `name`, needs.
     fn space_command(&mut self, name: &str) {
         let cluster = &mut self.cluster;
         let kind = cluster.random.below(30);
@@ -137,7 +154,7 @@ impl Simulation {
         }
     }
 
-    /// Runs the workload, and does what its status advises. Returns false if no copy is left.
+    /// Runs the workload, and does what its status advises. Returns false if a volume has no copy left.
     fn follow_hints(&mut self) -> bool {
         let cluster = &mut self.cluster;
         cluster.run_for(15);
@@ -146,10 +163,12 @@ impl Simulation {
         }
         for _ in 0..MAX_HINTS {
             for name in HOSTS {
-                cluster.run_with_volume(NAME, name);
+                cluster.run_with_volumes(NAME, name);
             }
             assert!(exists(cluster), "the name does not become free: {}", cluster.describe());
+            let volumes = cluster.volume_names(NAME);
             cluster.change(NAME, |record| {
+                record.requirements.volumes.clone_from(&volumes);
                 record.requirements.backups = 1;
                 record.requirements.restart = RestartPolicy::Always;
                 record.request_start();
@@ -159,17 +178,16 @@ impl Simulation {
                 return true;
             }
             assert!(self.is_destructive, "it needs an operator: {}", cluster.describe());
-            let hint = cluster.diagnose(NAME).hint.unwrap_or_default();
-            if hint.contains("volume create") {
-                cluster.create_volume(NAME);
+            if create_missing_volumes(cluster, NAME) {
                 continue;
             }
-            if cluster.hosts_with_volume(NAME).is_empty() {
+            if volumes.iter().any(|volume| cluster.hosts_with_volume(volume).is_empty()) {
                 return false;
             }
+            let hint = cluster.diagnose(NAME).hint.unwrap_or_default();
             assert!(!hint.contains("volume rm"), "a hint deletes the last copy: {}", cluster.describe());
             if hint.contains("cluster recover") {
-                recover_from_any_copy(cluster);
+                recover_from_any_copy(cluster, NAME);
             }
         }
         panic!("the hints do not bring it back: {}", cluster.describe());
@@ -184,23 +202,15 @@ impl Simulation {
         }
         let has_two_copies = |cluster: &SimCluster| {
             let view = &cluster.store.view;
-            let volume = &view.volumes[NAME];
-            let is_damaged = view.diagnose_volume(volume).is_some_and(|problem| problem.cause.contains("damaged"));
-            view.is_final(volume) && (is_damaged || view.current_holders(volume).len() >= WANTED_COPIES)
+            view.volumes.values().all(|volume| {
+                let is_damaged = view.diagnose_volume(volume).is_some_and(|problem| problem.cause.contains("damaged"));
+                view.is_final(volume) && (is_damaged || view.current_holders(volume).len() >= WANTED_COPIES)
+            })
         };
         assert!(
             cluster.run_until(Duration::from_secs(60), has_two_copies),
             "a copy is missing: {}",
             cluster.describe()
         );
-    }
-}
-
-fn recover_from_any_copy(cluster: &mut SimCluster) {
-    let listed = Vec::from_iter(cluster.store.view.recovery_candidates(cluster.workload(NAME)).into_iter().cloned());
-    for host in listed {
-        if cluster.recover(NAME, &host.0, true) {
-            return;
-        }
     }
 }

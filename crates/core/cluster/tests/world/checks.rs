@@ -1,7 +1,7 @@
 //! The invariants of the simulation:
 //!
 //! - At most one primary serves a workload, unless the store went back during a failover.
-//! - An acknowledged write that any copy still holds is never destroyed, unless an operator deletes the workload.
+//! - On each disk, an acknowledged write that any copy still holds is never destroyed, unless an operator deletes the workload.
 //! - Acknowledged data is not rolled back without an operator while a copy that has it can be seen.
 //! - A workload that is called protected serves, and survives the loss of any one host: clients are served again
 //!   within a second. That holds once no fault is younger than 15 s.
@@ -26,7 +26,7 @@ struct Branch {
     is_unacknowledged: bool,
 }
 
-/// All writes of a workload. A start from older data begins a new branch.
+/// All writes to one disk. A start from older data begins a new branch.
 #[derive(Clone, Debug)]
 pub struct History {
     branches: Vec<Branch>,
@@ -125,7 +125,7 @@ impl SimCluster {
             for (workload, process) in sim_host.processes.iter().filter(|(_, process)| process.role == Role::Primary) {
                 // A primary with a backup releases no output without it, and notices its loss in the next tick.
                 let is_only_one = !process.backups.is_empty() || running.insert(workload);
-                assert!(is_only_one || self.histories[workload].may_be_split, "{workload} runs twice");
+                assert!(is_only_one || self.histories[&workload.0].may_be_split, "{workload} runs twice");
             }
         }
     }
@@ -173,46 +173,46 @@ impl SimCluster {
         }
     }
 
-    /// Checks that the disk on `host` has no acknowledged write that `replacement` lacks.
-    pub(super) fn assert_may_overwrite(&self, host: &HostName, workload: &WorkloadName, replacement: Data) {
-        let history = &self.histories[workload];
-        let disk = self.disk(&host.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
-        let is_redundant = disk.is_none_or(|disk| history.contains(replacement, history.acknowledged_part(disk.data)));
-        assert!(
-            is_redundant || history.is_deletion_confirmed,
-            "{host} destroys data of {workload}: {}",
-            self.describe()
-        );
+    /// Checks that the image of `disk` on `host` has no acknowledged write that `replacement` lacks.
+    pub(super) fn assert_may_overwrite(&self, host: &HostName, disk: &str, replacement: Data) {
+        let history = &self.histories[disk];
+        let image = self.disk(&host.0, disk).filter(|image| !image.copy.is_damaged);
+        let is_redundant =
+            image.is_none_or(|image| history.contains(replacement, history.acknowledged_part(image.data)));
+        assert!(is_redundant || history.is_deletion_confirmed, "{host} destroys data of {disk}: {}", self.describe());
     }
 
-    pub(super) fn assert_may_start(&mut self, host: &HostName, workload: &WorkloadName, data: Data) {
-        let history = &self.histories[workload];
+    /// Checks that the image of `disk` on `host` has each acknowledged write that the cluster could find.
+    pub(super) fn assert_may_start(&mut self, host: &HostName, disk: &str) {
+        let data = self.disk_mut(host, disk).data;
+        let history = &self.histories[disk];
         let is_newest = history.contains(data, history.acknowledged);
         let is_better = |name: &HostName| {
-            let disk = self.any_disk(&name.0, &workload.0).filter(|disk| !disk.copy.is_damaged);
-            disk.is_some_and(|disk| history.contains(disk.data, history.acknowledged))
+            let image = self.any_disk(&name.0, disk).filter(|image| !image.copy.is_damaged);
+            image.is_some_and(|image| history.contains(image.data, history.acknowledged))
         };
         let is_traceless = match history.has_wrong_disks || history.may_be_split {
             // A start after a clean stop waits for no other host, so it can compare only the copies that were reported.
-            true => !self.hosts.keys().any(|name| is_better(name) && self.has_reported_disk(name, workload)),
+            true => !self.hosts.keys().any(|name| is_better(name) && self.has_reported_disk(name, disk)),
             // If a fault has destroyed the newest disk and a restore has erased its claim, no trace of it is left.
             false => history.restores > 0 && !self.hosts.keys().any(is_better),
         };
-        assert!(is_newest || is_traceless, "{workload} starts on {host} from an old disk: {}", self.describe());
-        let history = self.histories.get_mut(workload).expect("find the history");
+        assert!(is_newest || is_traceless, "{host} starts from an old copy of {disk}: {}", self.describe());
+        let history = self.history_mut(disk);
         history.accept_loss(data);
         history.cold_starts += 1;
     }
 
-    /// Returns whether the store shows that the disk on `host` is on the newest branch, and what it has.
-    fn has_reported_disk(&self, host: &HostName, workload: &WorkloadName) -> bool {
+    /// Returns whether the store shows that the image of `disk` on `host` is on the newest branch, and what it has.
+    fn has_reported_disk(&self, host: &HostName, disk: &str) -> bool {
         let view = &self.store.view;
-        let reported = view.replica(host, workload).and_then(|replica| replica.copy.as_ref());
-        let Some((disk, reported)) = self.disk(&host.0, &workload.0).zip(reported) else { return false };
-        let last = self.disk(&view.disk_host(&view.workloads[workload]).0, &workload.0);
-        reported.versions == [disk.version(true)]
-            && disk.copy.generation > view.workloads[workload].recovered_generation
-            && last.is_some_and(|last| last.lineage.branch == disk.lineage.branch)
+        let workload = &view.workloads[&workload_of(disk)];
+        let reported = view.replica(host, &workload.name).and_then(|replica| replica.copy.as_ref());
+        let Some((image, reported)) = self.disk(&host.0, disk).zip(reported) else { return false };
+        let last = self.disk(&view.disk_host(workload).0, disk);
+        reported.versions.contains(&image.version(true))
+            && image.copy.generation > workload.recovered_generation
+            && last.is_some_and(|last| last.lineage.branch == image.lineage.branch)
     }
 
     /// Checks each diagnosis. Call it only if no fault is younger than a heartbeat, since detection takes that long.
@@ -246,12 +246,12 @@ impl SimCluster {
         for _ in 0..8 {
             cluster.step_processes();
         }
-        let before = cluster.histories[workload].acknowledged;
+        let before = cluster.acknowledged(&workload.0);
         cluster.step_processes();
         let is_gateway = |name: &HostName| cluster.hosts[name].is_up && !cluster.store.view.hosts[name].draining;
         let needs_gateway = self.store.view.workloads[workload].requirements.has_published_ports;
         let is_reachable = !needs_gateway || cluster.store.view.hosts.keys().any(is_gateway);
-        let is_serving = is_reachable && cluster.histories[workload].acknowledged != before;
+        let is_serving = is_reachable && cluster.acknowledged(&workload.0) != before;
         assert!(is_serving, "{workload} is called protected, but does not survive {lost}: {}", self.describe());
     }
 }

@@ -132,16 +132,16 @@ impl SimCluster {
                 );
             }
             let Some(record) = self.store.view.workloads.get(workload) else { continue };
-            let has_lost_volume =
-                directory.attachment().is_some_and(|attachment| !record.attached.contains(attachment));
-            let needs_old_record = has_lost_volume && (has_process || directory.disk.is_some());
+            let needs_old_record = directory.attachments().iter().any(|attachment| {
+                !record.attached.contains(attachment) && (has_process || directory.disks.contains_key(&attachment.name))
+            });
             let is_older = |saved: &WorkloadState| {
                 saved.requirements.record_id == record.requirements.record_id && record.supersedes(saved)
             };
             if directory.record.as_ref().is_none_or(is_older) && !needs_old_record {
                 directory.record = Some(record.clone());
             }
-            if let Some(Disk { copy, .. }) = &mut directory.disk {
+            for Disk { copy, .. } in directory.disks.values_mut() {
                 copy.predates_restore |= is_restored;
                 copy.is_from_primary &= !is_rolled_back;
             }
@@ -192,7 +192,9 @@ impl SimCluster {
         let claim_fault = self.claim_fault(name, workload);
         let is_primary = self.process(name, workload).is_some_and(|process| process.role == Role::Primary);
         if is_primary && claim_fault.is_none() {
-            self.disk_mut(name, workload).copy.predates_restore = false;
+            for disk in self.disks_mut(name, workload) {
+                disk.copy.predates_restore = false;
+            }
         }
         let sim_host = &self.hosts[name];
         let process = sim_host.processes.get(workload);
@@ -222,9 +224,8 @@ impl SimCluster {
             .or((sim_host.is_unreachable && is_primary).then_some(ReplicaFault::AddressUnreachable));
         let is_running = state.may_become_primary();
         let store_fault = (sim_host.has_bad_credentials && is_running).then_some(ReplicaFault::StoreUnusable);
-        let has_bad_block = directory.disk.as_ref().is_some_and(|disk| disk.has_bad_block);
+        let has_bad_block = directory.disks.values().any(|disk| disk.has_bad_block);
         let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
-        let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(process.is_none())], ..disk.copy.clone() };
         ReplicaReport {
             promised_bytes: 0,
             guest_cpu: None,
@@ -235,7 +236,7 @@ impl SimCluster {
             number: directory.number,
             address: process.and_then(|_| address(name)),
             exit: directory.exit,
-            copy: directory.disk.as_ref().map(to_copy),
+            copy: directory.copy(process.is_none()),
             lacks_boot_files: directory.lacks_boot_files,
             is_fetching: directory.is_fetching,
             awaits_backup: process.is_some_and(|process| process.awaits_backup),
@@ -329,9 +330,9 @@ impl SimCluster {
             self.steps.push((name.clone(), step.clone()));
             self.trace(name, &step);
             self.assert_keeps_backups(name, &record, &step);
+            let is_volume_current = |name: &DiskName| self.store.view.volumes.get(name) == view.volumes.get(name);
             let is_current = self.store.view.workloads.get(&workload) == Some(&record)
-                && (self.store.view.volumes.get(&workload.0) == view.volumes.get(&workload.0)
-                    || matches!(step, Step::Update(..)));
+                && (self.volume_names(&workload.0).iter().all(is_volume_current) || matches!(step, Step::Update(..)));
             let stored_id = self.store.view.workloads.get(&workload).map(|stored| stored.requirements.record_id);
             if matches!(step, Step::StartBackup(_)) && stored_id != Some(record.requirements.record_id) {
                 continue;
@@ -417,6 +418,11 @@ impl SimCluster {
                 }
             }
             Step::StartBackup(number) => {
+                // The reconciler cannot judge disks of which some are missing.
+                let directory = &self.hosts[name].directories[workload];
+                if directory.copy(true).is_none() && directory.disks.values().any(|disk| disk.copy.must_be_kept) {
+                    self.set_aside(name, workload);
+                }
                 let until = self.tick + self.random.below(MAX_DELAY_TICKS);
                 self.spawn(name, workload, Process::new(number, Role::Starting { until }));
             }
@@ -430,7 +436,9 @@ impl SimCluster {
                 if sets_aside {
                     self.set_aside(name, workload);
                 }
-                self.assert_may_overwrite(name, workload, Data::default());
+                for disk in self.disk_names(name, workload) {
+                    self.assert_may_overwrite(name, &disk, Data::default());
+                }
                 self.host_mut(&name.0).directories.remove(workload);
             }
             _ if primary.is_none() => {}
@@ -474,17 +482,19 @@ impl SimCluster {
     }
 
     fn delete_copy(&mut self, name: &HostName, workload: &WorkloadName) {
-        let others = self.hosts.keys().filter(|other| *other != name);
-        let disks = others.filter_map(|other| self.disk(&other.0, &workload.0));
-        let complete = disks.filter(|disk| !disk.copy.is_incomplete);
-        let newest = complete.max_by_key(|disk| disk.copy.generation).map(|disk| disk.data);
-        self.assert_may_overwrite(name, workload, newest.unwrap_or_default());
-        self.directory_mut(&name.0, &workload.0).disk = None;
+        for disk in self.disk_names(name, workload) {
+            let others = self.hosts.keys().filter(|other| *other != name);
+            let images = others.filter_map(|other| self.disk(&other.0, &disk));
+            let complete = images.filter(|image| !image.copy.is_incomplete);
+            let newest = complete.max_by_key(|image| image.copy.generation).map(|image| image.data);
+            self.assert_may_overwrite(name, &disk, newest.unwrap_or_default());
+        }
+        self.directory_mut(&name.0, &workload.0).disks.clear();
     }
 
     fn set_aside(&mut self, name: &HostName, workload: &WorkloadName) {
-        let disk = self.directory_mut(&name.0, &workload.0).disk.take();
-        self.host_mut(&name.0).set_aside.extend(disk.map(|disk| (workload.clone(), disk.data)));
+        let disks = std::mem::take(&mut self.directory_mut(&name.0, &workload.0).disks);
+        self.host_mut(&name.0).set_aside.extend(disks.into_iter().map(|(disk, image)| (disk, image.data)));
     }
 
     /// Returns whether the process has started.
@@ -499,12 +509,15 @@ impl SimCluster {
         assert!(directory.number < process.number, "number {} of {workload} is used twice on {name}", process.number);
         directory.number = process.number;
         directory.exit = None;
+        for disk in directory.disks.values_mut() {
+            disk.logged = disk.data;
+        }
         directory.failure = failure.clone();
         failure.is_none() && self.host_mut(&name.0).processes.insert(workload.clone(), process).is_none()
     }
 
     fn start(&mut self, name: &HostName, workload: &WorkloadName, number: u64) {
-        let Disk { data, ref copy, .. } = *self.disk(&name.0, &workload.0).expect("a start needs a disk");
+        let copy = self.hosts[name].directories[workload].copy(true).expect("a start needs all disks");
         if copy.is_damaged {
             let directory = self.directory_mut(&name.0, &workload.0);
             directory.number = number;
@@ -526,13 +539,14 @@ impl SimCluster {
             Process {
                 generation,
                 primary_holder,
-                data,
                 is_start: true,
                 awaits_backup,
                 ..Process::new(number, Role::Claiming)
             },
         ) {
-            self.assert_may_start(name, workload, data);
+            for disk in self.disk_names(name, workload) {
+                self.assert_may_start(name, &disk);
+            }
             self.claim(name, workload);
         }
     }

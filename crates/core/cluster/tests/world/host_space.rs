@@ -1,7 +1,7 @@
 //! A model of the hosts' space, and of volumes without a size. The rules are the real ones of [`pollux_cluster::space`].
 //!
-//! Each host has space for two new volumes. Its *neighbour* is another workload, of which only the promise is modelled. The
-//! disks of VMs and the copies that were set aside take no space.
+//! Each host has space for two new volumes. Its *neighbour* is another workload, of which only the promise is modelled. Only
+//! the first volume of a workload takes space, unless it was set aside.
 
 use super::*;
 use pollux_cluster::space::{self, Budget, VolumeCapacity, volume_bytes};
@@ -37,13 +37,14 @@ impl SimCluster {
         let mut budget = Budget::default();
         for (workload, directory) in &sim_host.directories {
             let Some(record) = &directory.record else { continue };
-            let used_bytes = directory.disk.as_ref().map_or(0, |disk| disk.usage.used_bytes);
+            let disk = directory.disks.get(&workload.0);
+            let used_bytes = disk.map_or(0, |disk| disk.usage.used_bytes);
             taken_bytes += used_bytes;
             let is_home = record.home == *name && record.requested.desired != DesiredState::Deleted;
             let is_in_use = is_home && record.requested.desired == DesiredState::Running
                 || sim_host.processes.contains_key(workload);
-            if !record.requirements.volumes.is_empty() && (is_home || is_in_use || directory.disk.is_some()) {
-                let capacity = self.capacity_of(directory.disk.as_ref()).promised(!is_in_use);
+            if record.requirements.volumes.contains(&workload.0) && (is_home || is_in_use || disk.is_some()) {
+                let capacity = self.capacity_of(disk).promised(!is_in_use);
                 budget.promises.entry(workload.clone()).or_default().add_disk(volume_bytes(capacity), used_bytes);
             }
         }
@@ -56,7 +57,7 @@ impl SimCluster {
 
     pub(super) fn has_space_for_backup(&self, name: &HostName, workload: &WorkloadName) -> bool {
         let view = &self.store.view;
-        let record = view.workloads.get(workload).filter(|record| !record.requirements.volumes.is_empty());
+        let record = view.workloads.get(workload).filter(|record| record.requirements.volumes.contains(&workload.0));
         let Some(record) = record else { return true };
         let capacity = self.capacity_of(self.any_disk(&name.0, &workload.0));
         let mut budget = self.budget(name);
@@ -67,10 +68,10 @@ impl SimCluster {
         budget.admits(space::bytes_for_backup(view, record, volume_bytes(capacity.promised(true)), present_bytes))
     }
 
-    /// Returns the sizes of the volume after the next write of the primary on `name`.
+    /// Returns the sizes of the first volume after the next write of the primary on `name`.
     pub(super) fn next_usage(&self, name: &HostName, workload: &WorkloadName) -> Usage {
         let view = &self.store.view;
-        let usage = self.hosts[name].directories[workload].disk.as_ref().expect("a primary has a disk").usage;
+        let usage = self.hosts[name].directories[workload].disks[&workload.0].usage;
         let minimum = self.capacity_of(None).minimum();
         let mut capacity_bytes = usage.capacity_bytes.max(minimum);
         if usage.used_bytes > capacity_bytes / 4 * 3 {

@@ -40,13 +40,18 @@ pub const HEARTBEAT_TICKS: u64 = 30;
 /// How long idle daemons sleep, as real ones do.
 const IDLE_TICKS: u64 = 10;
 
-/// One host's copy of a workload's disk.
+/// The name of a volume. A VM has one disk, which has the workload's name.
+pub type DiskName = String;
+
+/// One host's copy of a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     /// The label. Its `versions` are derived for each report.
     pub copy: DiskCopy,
     pub lineage: Lineage,
     pub data: Data,
+    /// The writes that the process which uses the disk has received or made. A backup's `data` lags behind them.
+    logged: Data,
     pub has_bad_block: bool,
     pub usage: host_space::Usage,
     scrub: Option<volumes::Scrub>,
@@ -65,13 +70,59 @@ impl Disk {
 pub struct Directory {
     /// The number of the last process that was started here.
     pub number: u64,
-    pub disk: Option<Disk>,
+    pub disks: BTreeMap<DiskName, Disk>,
     pub exit: Option<Exit>,
     pub failure: Option<String>,
     pub lacks_boot_files: bool,
     pub is_fetching: bool,
     /// The host's own copy of the workload's record.
     record: Option<WorkloadState>,
+}
+
+impl Directory {
+    /// Returns the volumes that the host's own record gives the workload.
+    fn attachments(&self) -> &[Attachment] {
+        self.record.as_ref().map_or(&[], |record| &record.attached)
+    }
+
+    fn attachment(&self, volume: &str) -> Option<&Attachment> {
+        self.attachments().iter().find(|attachment| attachment.name == volume)
+    }
+
+    /// Merges the labels of the disks, as the daemon does. Returns `None` if a disk is missing.
+    fn copy(&self, is_idle: bool) -> Option<DiskCopy> {
+        let to_copy = |disk: &Disk| DiskCopy { versions: vec![disk.version(is_idle)], ..disk.copy.clone() };
+        if self.attachments().is_empty() {
+            return self.disks.values().next().map(to_copy);
+        }
+        let labels = self.disks.values().map(|disk| &disk.copy).filter(|label| label.generation > 0);
+        let oldest = labels.min_by_key(|label| label.generation);
+        let mut copies = Vec::new();
+        for attachment in self.attachments() {
+            let own = self.disks.get(&attachment.name).map(to_copy);
+            let has_label = own.as_ref().is_some_and(|own| own.generation > 0);
+            // A copy is complete without a volume that was attached after its last run.
+            let Some(label) = oldest.filter(|label| !has_label && label.generation <= attachment.after_generation)
+            else {
+                copies.push(own?);
+                continue;
+            };
+            let missing = DiskVersion { commit: is_idle.then_some(0), ..DiskVersion::default() };
+            let DiskCopy { versions, must_be_kept, is_damaged, .. } =
+                own.unwrap_or(DiskCopy { versions: vec![missing], ..DiskCopy::default() });
+            copies.push(DiskCopy { versions, must_be_kept, is_damaged, ..label.clone() });
+        }
+        copies.into_iter().reduce(|first, second| DiskCopy {
+            generation: first.generation.min(second.generation),
+            is_from_primary: first.is_from_primary && second.is_from_primary,
+            is_incomplete: first.is_incomplete || second.is_incomplete,
+            predates_restore: first.predates_restore || second.predates_restore,
+            is_damaged: first.is_damaged || second.is_damaged,
+            must_be_kept: first.must_be_kept || second.must_be_kept,
+            versions: [first.versions, second.versions].concat(),
+            written_ms: None,
+        })
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -103,7 +154,7 @@ pub struct SimHost {
     pub volumes: BTreeMap<VolumeKey, volumes::VolumeDirectory>,
     /// The tick of the last failed fetch of each volume.
     failed_fetches: BTreeMap<VolumeKey, u64>,
-    pub set_aside: Vec<(WorkloadName, Data)>,
+    pub set_aside: Vec<(DiskName, Data)>,
     /// The sequence number of the last report that the store has accepted.
     sequence: u64,
     seen: SeenRecords,
@@ -140,7 +191,9 @@ pub struct SimCluster {
     pub stale_read_percent: u64,
     /// A daemon runs once in this many ticks on average.
     pub daemon_period: u64,
-    pub histories: BTreeMap<WorkloadName, History>,
+    pub histories: BTreeMap<DiskName, History>,
+    /// How many volumes [`Self::run_with_volumes`] gives a workload.
+    pub volume_count: usize,
     /// Whether the daemons sleep while nothing changes. The caller must then change the cluster only between runs.
     pub daemons_sleep: bool,
     /// The tick until which they sleep, unless a process changes its role.
@@ -149,7 +202,7 @@ pub struct SimCluster {
     /// Only workloads with a named volume have an ID other than 0.
     last_record_id: u64,
     deleted_volumes: BTreeSet<VolumeKey>,
-    /// How much a guest tries to keep in its volume.
+    /// How much a guest tries to keep in its first volume.
     pub guest_bytes: u64,
     /// The capacity in bytes of the last `volume resize`.
     pub requested_capacity: Option<u64>,
@@ -166,6 +219,11 @@ pub fn host(name: &str) -> HostName {
 
 pub fn workload_name(name: &str) -> WorkloadName {
     WorkloadName(name.into())
+}
+
+/// Returns the workload that `disk` was created for.
+fn workload_of(disk: &str) -> WorkloadName {
+    workload_name(disk.split_once('.').map_or(disk, |(workload, _)| workload))
 }
 
 fn new_workload(name: &str, home: &str) -> WorkloadState {
@@ -201,6 +259,7 @@ impl SimCluster {
             stale_read_percent: 0,
             daemon_period: 2,
             histories: BTreeMap::new(),
+            volume_count: 1,
             daemons_sleep: false,
             idle_until: 0,
             last_branch: 0,
@@ -228,9 +287,9 @@ impl SimCluster {
         let workload = workload_name(name);
         self.store.view.workloads.insert(workload.clone(), new_workload(name, home));
         self.change(name, WorkloadState::request_start);
-        let directory = Directory { disk: Some(Default::default()), ..Directory::default() };
-        self.host_mut(home).directories.insert(workload.clone(), directory);
-        self.histories.insert(workload, History::default());
+        let directory = Directory { disks: [(name.into(), Disk::default())].into(), ..Directory::default() };
+        self.host_mut(home).directories.insert(workload, directory);
+        self.histories.insert(name.into(), History::default());
     }
 
     pub fn host_mut(&mut self, name: &str) -> &mut SimHost {
@@ -252,12 +311,14 @@ impl SimCluster {
     /// Changes a record as an operator's command does.
     pub fn change(&mut self, name: &str, change: impl FnOnce(&mut WorkloadState)) {
         let now_ms = self.now_ms();
+        let volumes = self.volume_names(name);
         let view = &mut self.store.view;
         let mut workload = view.with_current_number(&view.workloads[&workload_name(name)]);
         change(&mut workload);
         // The model of a replica needs a disk.
-        if workload.requirements.record_id > 0 && workload.requested.desired == DesiredState::Running {
-            workload.requirements.volumes = vec![name.into()];
+        let needs_volumes = workload.requirements.record_id > 0 && workload.requirements.volumes.is_empty();
+        if needs_volumes && workload.requested.desired == DesiredState::Running {
+            workload.requirements.volumes = volumes;
         }
         workload.requested.changed_ms = now_ms.max(workload.requested.changed_ms + 1);
         view.workloads.insert(workload_name(name), workload);
@@ -294,12 +355,33 @@ impl SimCluster {
             for name in unreachable.collect::<Vec<_>>().iter() {
                 self.kill_host(&name.0);
             }
-            let data = self.any_disk_mut(from, name).map_or_else(Data::default, |disk| disk.data);
-            self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
+            self.accept_losses(&workload, &recovery);
         }
         self.execute_recovery(&workload, &recovery);
         self.change(name, |workload| workload.request_start_with(BackupWait::None));
         true
+    }
+
+    /// Records that an operator has given up the writes that the copies of `recovery` lack.
+    fn accept_losses(&mut self, workload: &WorkloadName, recovery: &Recovery) {
+        let mut disks = BTreeSet::from_iter(recovery.volumes.iter().map(|volume| volume.name.clone()));
+        let record = &self.store.view.workloads[workload];
+        disks.extend(record.attached.iter().map(|attachment| attachment.name.clone()));
+        disks.extend(record.requirements.volumes.iter().cloned());
+        disks.extend((record.requirements.record_id == 0).then(|| workload.0.clone()));
+        for disk in disks {
+            let fetched = recovery.volumes.iter().find(|volume| volume.name == disk).and_then(|volume| {
+                let mut images = self.hosts.values().flat_map(|sim_host| sim_host.images(&volume.key()));
+                images.find(|image| volume.is_current(&image.version(true)))
+            });
+            let chosen = fetched.or(self.any_disk(&recovery.host.0, &disk));
+            let data = chosen.map_or_else(Data::default, |chosen| chosen.data);
+            self.history_mut(&disk).accept_loss(data);
+        }
+    }
+
+    pub fn history_mut(&mut self, disk: &str) -> &mut History {
+        self.histories.get_mut(disk).expect("find the history")
     }
 
     /// Simulates a power loss: the host's processes and memory are lost.
@@ -357,10 +439,11 @@ impl SimCluster {
             let current = self.store.view.workloads.get(name);
             let erases_recovery =
                 current.is_some_and(|current| current.recovered_generation > record.recovered_generation);
-            let history = self.histories.get_mut(name).expect("find the history");
-            let repeats_start =
-                history.has_wrong_disks && record.phase.start().is_some_and(|start| start > last_number);
-            history.may_be_split |= repeats_start || erases_recovery && !home.is_up;
+            let is_start_pending = record.phase.start().is_some_and(|start| start > last_number);
+            for (_, history) in self.histories.iter_mut().filter(|(disk, _)| workload_of(disk) == *name) {
+                let repeats_start = history.has_wrong_disks && is_start_pending;
+                history.may_be_split |= repeats_start || erases_recovery && !home.is_up;
+            }
         }
         self.store = saved.clone();
         self.stale_view = None;
@@ -369,7 +452,8 @@ impl SimCluster {
             *until = self.tick + HEARTBEAT_TICKS;
         }
         let has_silent_host = self.hosts.keys().any(|name| !self.is_daemon_connected(name) && self.hosts[name].is_up);
-        for (workload, history) in &mut self.histories {
+        for (disk, history) in &mut self.histories {
+            let workload = &workload_of(disk);
             history.restores += 1;
             let mut processes = self.hosts.values().filter_map(|sim_host| sim_host.processes.get(workload));
             let has_lost_peer = |process: &Process| match process.role {

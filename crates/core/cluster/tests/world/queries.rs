@@ -21,21 +21,34 @@ impl SimCluster {
         self.backup_hosts(name).pop()
     }
 
-    pub fn disk(&self, name: &str, workload: &str) -> Option<&Disk> {
-        self.hosts[&host(name)].directories.get(&workload_name(workload))?.disk.as_ref()
+    /// Returns the image of `disk` in its workload's directory on the host `name`.
+    pub fn disk(&self, name: &str, disk: &str) -> Option<&Disk> {
+        self.hosts[&host(name)].directories.get(&workload_of(disk))?.disks.get(disk)
     }
 
-    /// Like [`Self::disk`], or else the detached image of the workload's volume.
-    pub fn any_disk(&self, name: &str, workload: &str) -> Option<&Disk> {
-        let mut volumes = self.hosts[&host(name)].volumes.iter().filter(|(key, _)| key.name == workload);
-        self.disk(name, workload).or_else(|| volumes.find_map(|(_, directory)| directory.detached.as_ref()))
+    /// Like [`Self::disk`], or else the detached image.
+    pub fn any_disk(&self, name: &str, disk: &str) -> Option<&Disk> {
+        let mut volumes = self.hosts[&host(name)].volumes.iter().filter(|(key, _)| key.name == disk);
+        self.disk(name, disk).or_else(|| volumes.find_map(|(_, directory)| directory.detached.as_ref()))
     }
 
-    pub fn any_disk_mut(&mut self, name: &str, workload: &str) -> Option<&mut Disk> {
+    pub fn any_disk_mut(&mut self, name: &str, disk: &str) -> Option<&mut Disk> {
         let SimHost { directories, volumes, .. } = self.host_mut(name);
-        let attached = directories.get_mut(&workload_name(workload)).and_then(|directory| directory.disk.as_mut());
-        let mut volumes = volumes.iter_mut().filter(|(key, _)| key.name == workload);
+        let attached = directories.get_mut(&workload_of(disk)).and_then(|directory| directory.disks.get_mut(disk));
+        let mut volumes = volumes.iter_mut().filter(|(key, _)| key.name == disk);
         attached.or_else(|| volumes.find_map(|(_, directory)| directory.detached.as_mut()))
+    }
+
+    /// Returns the names of the disks in the directory of `workload` on the host `name`.
+    pub(super) fn disk_names(&self, name: &HostName, workload: &WorkloadName) -> Vec<DiskName> {
+        let directory = self.hosts[name].directories.get(workload);
+        directory.map_or_else(Vec::new, |directory| directory.disks.keys().cloned().collect())
+    }
+
+    /// Returns the last write that a client has seen, for each disk of `workload`.
+    pub fn acknowledged(&self, workload: &str) -> Vec<Data> {
+        let histories = self.histories.iter().filter(|(disk, _)| workload_of(disk).0 == workload);
+        histories.map(|(_, history)| history.acknowledged).collect()
     }
 
     pub fn workload(&self, name: &str) -> &WorkloadState {
@@ -61,9 +74,9 @@ impl SimCluster {
         for (name, workload) in &self.store.view.workloads {
             let claim = self.claim_state(name);
             let diagnosis = self.store.view.diagnose(workload);
-            text += &format!("{workload:?}\n  {claim:?}\n  {diagnosis:?}\n  {:?}\n", self.histories[name].acknowledged);
+            text += &format!("{workload:?}\n  {claim:?}\n  {diagnosis:?}\n  {:?}\n", self.acknowledged(&name.0));
             for (host, sim_host) in &self.hosts {
-                let directory = sim_host.directories.get(name).map(|directory| (directory.number, &directory.disk));
+                let directory = sim_host.directories.get(name).map(|directory| (directory.number, &directory.disks));
                 text += &format!("  {host}: {directory:?} {:?}\n", sim_host.processes.get(name));
             }
         }

@@ -41,8 +41,6 @@ pub struct Process {
     pub generation: u64,
     /// The holder of `generation`.
     pub primary_holder: String,
-    /// The writes that this process has received or made.
-    pub data: Data,
     /// The branch that this process writes as the primary.
     pub branch: BranchId,
     /// Whether it has started the workload from its disk, instead of joining as a backup.
@@ -64,7 +62,6 @@ impl Process {
             role,
             generation: 0,
             primary_holder: Default::default(),
-            data: Default::default(),
             branch: Default::default(),
             is_start: false,
             awaits_backup: false,
@@ -213,46 +210,57 @@ impl SimCluster {
         }
     }
 
-    /// Acknowledges one write to a client. The backups have it in their log, and their disks lag behind.
+    /// Acknowledges one write to one of the disks. The backups have it in their log, and their disks lag behind.
     fn write(&mut self, host: &HostName, workload: &WorkloadName, backups: &[HostName]) {
-        let data = self.process(host, workload).expect("find the process").data;
-        let data = self.histories.get_mut(workload).expect("find the history").append(data);
-        let usage = self.next_usage(host, workload);
+        let disks = &self.hosts[host].directories[workload].disks;
+        let slot = if disks.len() > 1 { self.random.below(disks.len() as u64) as usize } else { 0 };
+        let (name, disk) = disks.iter().nth(slot).expect("a primary has a disk");
+        let name = name.clone();
+        let data = self.histories.get_mut(&name).expect("find the history").append(disk.logged);
+        let usage = disks.contains_key(&workload.0).then(|| self.next_usage(host, workload));
+        let mut is_intact = false;
         for replica in backups.iter().chain([host]) {
-            let previous = std::mem::replace(&mut self.process_mut(replica, workload).data, data);
-            let written = if replica == host || self.random.below(2) == 0 { data } else { previous };
-            let disk = self.disk_mut(replica, workload);
-            disk.data = written;
-            disk.usage = usage;
+            let is_written = replica == host || self.random.below(2) == 0;
+            let disk = self.disk_mut(replica, &name);
+            disk.data = if is_written { data } else { disk.logged };
+            disk.logged = data;
+            is_intact |= !disk.has_bad_block;
+            if let Some(usage) = usage {
+                self.disk_mut(replica, &workload.0).usage = usage;
+            }
         }
         // The scrubbers repair a block that any replica has.
-        let replicas = Vec::from_iter(backups.iter().chain([host]));
-        if replicas.iter().any(|replica| !self.disk_mut(replica, workload).has_bad_block) {
-            for replica in replicas {
-                self.disk_mut(replica, workload).has_bad_block = false;
+        if is_intact {
+            for replica in backups.iter().chain([host]) {
+                self.disk_mut(replica, &name).has_bad_block = false;
             }
         }
     }
 
-    pub(super) fn disk_mut(&mut self, host: &HostName, workload: &WorkloadName) -> &mut Disk {
-        let directory = self.host_mut(&host.0).directories.get_mut(workload).expect("find the directory");
-        directory.disk.get_or_insert_default()
+    pub(super) fn disk_mut(&mut self, host: &HostName, disk: &str) -> &mut Disk {
+        let directory = self.hosts.get_mut(host).expect("find the host").directories.get_mut(&workload_of(disk));
+        directory.and_then(|directory| directory.disks.get_mut(disk)).expect("find the disk")
     }
 
-    /// Labels the disk of a process with its generation, and writes its whole log to the disk.
+    pub(super) fn disks_mut(&mut self, host: &HostName, workload: &WorkloadName) -> impl Iterator<Item = &mut Disk> {
+        self.directory_mut(&host.0, &workload.0).disks.values_mut()
+    }
+
+    /// Labels the disks of a process with its generation, and writes its whole log to them.
     pub(super) fn label(&mut self, host: &HostName, workload: &WorkloadName) {
-        let Process { generation, data, branch, is_start, ref role, .. } = self.hosts[host].processes[workload];
+        let Process { generation, branch, is_start, ref role, .. } = self.hosts[host].processes[workload];
         let is_from_primary = *role == Role::Primary;
-        let disk = self.disk_mut(host, workload);
-        if is_from_primary && disk.lineage.branch != branch {
-            disk.lineage = match is_start {
-                true => disk.lineage.after_start(branch, disk.copy.generation, disk.data.writes),
-                false => disk.lineage.after_takeover(branch, generation - 1),
-            };
+        for disk in self.disks_mut(host, workload) {
+            if is_from_primary && disk.lineage.branch != branch {
+                disk.lineage = match is_start {
+                    true => disk.lineage.after_start(branch, disk.copy.generation, disk.data.writes),
+                    false => disk.lineage.after_takeover(branch, generation - 1),
+                };
+            }
+            let predates_restore = disk.copy.predates_restore;
+            disk.copy = DiskCopy { generation, is_from_primary, predates_restore, ..DiskCopy::default() };
+            disk.data = disk.logged;
         }
-        let predates_restore = disk.copy.predates_restore;
-        disk.copy = DiskCopy { generation, is_from_primary, predates_restore, ..DiskCopy::default() };
-        disk.data = data;
     }
 
     /// Claims the next generation for a process. The winner is the primary, and the loser exits. Returns false if the
@@ -271,7 +279,7 @@ impl SimCluster {
         if let Some(load) = &mut self.load {
             load.add_write(200);
         }
-        let copy = self.disk(&host.0, &workload.0).map(|disk| &disk.copy);
+        let copy = self.hosts[host].directories[workload].copy(false);
         let is_backup =
             copy.is_some_and(|copy| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
         match self.store.arbiter.claim(&claim) {
@@ -324,7 +332,7 @@ impl SimCluster {
             self.kill_process(host, workload);
             return false;
         };
-        let lineage = self.disk_mut(to, workload).lineage.clone();
+        let disks = self.hosts[to].directories[workload].disks.clone();
         for backup in &backups {
             self.last_branch += 1;
             let branch = BranchId(self.last_branch);
@@ -332,11 +340,14 @@ impl SimCluster {
             *process = Process {
                 generation: successor.generation,
                 primary_holder: successor.primary_holder.clone(),
-                data: successor.data,
                 branch,
                 ..Process::new(process.number, Role::Backup { primary: to.clone(), silent_ticks: 0 })
             };
-            self.disk_mut(backup, workload).lineage = lineage.clone();
+            for (name, source) in &disks {
+                let disk = self.disk_mut(backup, name);
+                disk.lineage = source.lineage.clone();
+                disk.logged = source.logged;
+            }
             self.label(backup, workload);
         }
         self.process_mut(to, workload).backups = backups;
@@ -363,44 +374,55 @@ impl SimCluster {
         if !is_waiting || process.clone.is_some() {
             return;
         }
-        let data = process.data;
-        if !self.may_overwrite(host, &to, workload) {
-            self.disk_mut(&to, workload).copy.must_be_kept = true;
+        let disks = self.disk_names(host, workload);
+        let expected = self.hosts[&to].directories[workload].attachments();
+        let is_same_machine =
+            expected.len() == disks.len() && expected.iter().all(|volume| disks.contains(&volume.name));
+        if !expected.is_empty() && !is_same_machine {
+            self.process_mut(host, workload).clone_failure = Some("the backup has other disks".into());
+            return;
+        }
+        if let Some(refused) = disks.iter().find(|disk| !self.may_overwrite(host, &to, disk)) {
+            self.disk_mut(&to, refused).copy.must_be_kept = true;
             self.process_mut(host, workload).clone_failure = Some("cannot overwrite the disk".into());
             return;
         }
         self.process_mut(host, workload).clone = Some(to.clone());
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
-        self.assert_may_overwrite(&to, workload, data);
-        // An interruption leaves the old copy, the complete new one, or an incomplete one if there is no undo log.
-        let has_old_copy = self.disk_mut(&to, workload).lineage != Lineage::default();
-        match until % 3 {
-            0 if has_old_copy => {}
-            1 => self.copy_disk(host, &to, workload),
-            _ => {
-                self.copy_disk(host, &to, workload);
-                let disk = self.disk_mut(&to, workload);
-                disk.copy.is_incomplete = true;
-                disk.data = Data::default();
+        for name in &disks {
+            let data = self.disk_mut(host, name).data;
+            self.assert_may_overwrite(&to, name, data);
+            // An interruption leaves the old copy, the complete new one, or an incomplete one if there is no undo log.
+            let has_old_copy = self.disk(&to.0, name).is_some_and(|disk| disk.lineage != Lineage::default());
+            match until % 3 {
+                0 if has_old_copy => {}
+                1 => self.copy_disk(host, &to, name),
+                _ => {
+                    self.copy_disk(host, &to, name);
+                    let disk = self.disk_mut(&to, name);
+                    disk.copy.is_incomplete = true;
+                    disk.data = Data::default();
+                }
             }
         }
     }
 
-    fn copy_disk(&mut self, from: &HostName, to: &HostName, workload: &WorkloadName) {
-        let generation = self.process_mut(from, workload).generation;
-        let source = self.disk_mut(from, workload).clone();
-        let disk = self.disk_mut(to, workload);
+    fn copy_disk(&mut self, from: &HostName, to: &HostName, name: &str) {
+        let workload = workload_of(name);
+        let generation = self.process_mut(from, &workload).generation;
+        let source = self.disk_mut(from, name).clone();
+        let disk = self.directory_mut(&to.0, &workload.0).disks.entry(name.into()).or_default();
         let predates_restore = disk.copy.predates_restore;
         *disk = Disk { copy: DiskCopy { generation, predates_restore, ..DiskCopy::default() }, scrub: None, ..source };
     }
 
     /// The checks of a resync: the source contains the target's copy, and has no damage that the target cannot repair.
-    fn may_overwrite(&mut self, from: &HostName, to: &HostName, workload: &WorkloadName) -> bool {
+    fn may_overwrite(&mut self, from: &HostName, to: &HostName, name: &str) -> bool {
         let is_usable = |disk: &&Disk| disk.lineage != Lineage::default() && !disk.copy.is_incomplete;
-        let Some(target) = self.disk(&to.0, &workload.0).filter(is_usable).cloned() else { return true };
+        let Some(target) = self.disk(&to.0, name).filter(is_usable).cloned() else { return true };
         // An older copy may have an earlier version of the block.
         let has_same_block = self.random.below(2) == 0;
-        let source = self.disk_mut(from, workload);
+        let source = self.disk_mut(from, name);
         if target.version(true).containment_in(&source.version(true)) != Containment::Contained {
             return false;
         }
@@ -417,13 +439,14 @@ impl SimCluster {
         primary.awaits_backup = false;
         primary.backups.push(host.clone());
         assert!(primary.backups.len() <= 3, "{workload} has more backups than a primary supports");
-        let Process { generation, primary_holder, data, .. } = primary.clone();
+        let Process { generation, primary_holder, .. } = primary.clone();
         let backup = self.process_mut(host, workload);
         backup.generation = generation;
         backup.primary_holder = primary_holder;
-        backup.data = data;
         backup.role = Role::Backup { primary: primary_host.clone(), silent_ticks: 0 };
-        self.copy_disk(primary_host, host, workload);
+        for disk in self.disk_names(primary_host, workload) {
+            self.copy_disk(primary_host, host, &disk);
+        }
         self.label(host, workload);
     }
 

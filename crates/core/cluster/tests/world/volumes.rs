@@ -1,6 +1,6 @@
 //! A model of named volumes: the hosts' images, the execution of the reconciler's steps, and the operator's commands.
 //!
-//! A workload has at most one volume, which has the workload's name. Its [`History`] outlives the workload.
+//! The volumes of the workload `db` are `db`, `db.2` and so on. Each has a [`History`], which outlives the workload.
 
 use super::*;
 
@@ -70,8 +70,8 @@ impl SimHost {
             images.extend(&directory.detached);
         }
         for directory in self.directories.values() {
-            if directory.attachment().is_some_and(|attachment| attachment.key() == *key) {
-                images.extend(&directory.disk);
+            if directory.attachment(&key.name).is_some_and(|attachment| attachment.id == key.id) {
+                images.extend(directory.disks.get(&key.name));
             }
         }
         images
@@ -86,18 +86,17 @@ impl SimHost {
             local.images.extend(incoming.iter().map(|disk| disk.to_image(ImageLocation::Incoming, false, tick)));
         }
         for (name, directory) in &self.directories {
-            let (Some(record), Some(attachment), Some(disk)) =
-                (&directory.record, directory.attachment(), &directory.disk)
-            else {
-                continue;
-            };
-            let location = ImageLocation::Workload {
-                name: name.clone(),
-                changed_ms: record.requested.changed_ms,
-                attachment: attachment.clone(),
-            };
-            let image = disk.to_image(location, self.processes.contains_key(name), tick);
-            volumes.entry(attachment.key()).or_default().images.push(image);
+            let Some(record) = &directory.record else { continue };
+            for attachment in &record.attached {
+                let Some(disk) = directory.disks.get(&attachment.name) else { continue };
+                let location = ImageLocation::Workload {
+                    name: name.clone(),
+                    changed_ms: record.requested.changed_ms,
+                    attachment: attachment.clone(),
+                };
+                let image = disk.to_image(location, self.processes.contains_key(name), tick);
+                volumes.entry(attachment.key()).or_default().images.push(image);
+            }
         }
         for (key, failed_at) in &self.failed_fetches {
             if tick < failed_at + SCRUB_TICKS / 10 {
@@ -107,32 +106,37 @@ impl SimHost {
         volumes
     }
 
-    fn image_slot(&mut self, key: &VolumeKey, location: &ImageLocation) -> &mut Option<Disk> {
-        match location {
+    /// Puts `disk` at `location`, and returns the image that was there.
+    fn replace_image(&mut self, key: &VolumeKey, location: &ImageLocation, disk: Option<Disk>) -> Option<Disk> {
+        let slot = match location {
             ImageLocation::Incoming => &mut self.volumes.entry(key.clone()).or_default().incoming,
             ImageLocation::Detached => &mut self.volumes.entry(key.clone()).or_default().detached,
             ImageLocation::Workload { name, .. } => {
-                &mut self.directories.get_mut(name).expect("find the directory").disk
+                let disks = &mut self.directories.get_mut(name).expect("find the directory").disks;
+                let old = disks.remove(&key.name);
+                disks.extend(disk.map(|disk| (key.name.clone(), disk)));
+                return old;
             }
-        }
+        };
+        std::mem::replace(slot, disk)
     }
 
     fn take_image(&mut self, key: &VolumeKey, location: &ImageLocation) -> Disk {
-        self.image_slot(key, location).take().expect("the image exists")
+        self.replace_image(key, location, None).expect("the image exists")
     }
 
     fn put_image(&mut self, key: &VolumeKey, location: &ImageLocation, disk: Disk) {
-        assert!(self.image_slot(key, location).replace(disk).is_none(), "an image of {key:?} is overwritten");
-    }
-}
-
-impl Directory {
-    pub(super) fn attachment(&self) -> Option<&Attachment> {
-        self.record.as_ref()?.attached.first()
+        assert!(self.replace_image(key, location, Some(disk)).is_none(), "an image of {key:?} is overwritten");
     }
 }
 
 impl SimCluster {
+    /// Returns all volumes that `workload` may have. The first one has its name.
+    pub fn volume_names(&self, workload: &str) -> Vec<DiskName> {
+        let others = (2..=self.volume_count).map(|number| format!("{workload}.{number}"));
+        [workload.into()].into_iter().chain(others).collect()
+    }
+
     /// Replaces a volume's record if it is still `old`.
     pub(super) fn replace_volume(&mut self, old: Option<&VolumeRecord>, new: VolumeRecord) {
         if self.store.view.volumes.get(&new.name) == old {
@@ -156,7 +160,9 @@ impl SimCluster {
                 self.fetch(name, &view.volumes[&key.name], &sources, accepts_damage)
             }
             VolumeStep::Scrub(location) => {
-                sim_host.image_slot(&key, &location).as_mut().expect("the image exists").scrub(tick)
+                let mut disk = sim_host.take_image(&key, &location);
+                disk.scrub(tick);
+                sim_host.put_image(&key, &location, disk);
             }
             VolumeStep::Detach(location) => {
                 let disk = sim_host.take_image(&key, &location);
@@ -165,7 +171,7 @@ impl SimCluster {
             VolumeStep::Attach { workload, attachment, generation, is_from_primary } => {
                 let is_prepared = self.prepare_directory(name, &view.workloads[&workload]);
                 let sim_host = self.host_mut(&name.0);
-                if is_prepared && sim_host.directories[&workload].attachment() == Some(&attachment) {
+                if is_prepared && sim_host.directories[&workload].attachment(&key.name) == Some(&attachment) {
                     let mut disk = sim_host.take_image(&key, &ImageLocation::Detached);
                     let is_from_primary = is_from_primary && generation > 0;
                     disk.copy = DiskCopy {
@@ -187,7 +193,7 @@ impl SimCluster {
             }
             VolumeStep::SetAside(location, _) => {
                 let disk = sim_host.take_image(&key, &location);
-                sim_host.set_aside.push((workload_name(&key.name), disk.data));
+                sim_host.set_aside.push((key.name, disk.data));
             }
         }
     }
@@ -219,7 +225,7 @@ impl SimCluster {
 
     /// Checks that another image has all that `disk`, which `name` has just destroyed, had.
     fn assert_not_last_copy(&self, name: &HostName, key: &VolumeKey, disk: &Disk) {
-        let history = &self.histories[&workload_name(&key.name)];
+        let history = &self.histories[&key.name];
         let data = history.acknowledged_part(disk.data);
         if !disk.is_readable() || data == Data::default() || self.deleted_volumes.contains(key) {
             return;
@@ -259,7 +265,7 @@ impl SimCluster {
         // A restored store lacks a volume that a host still has, and may still write.
         let mut known = self.hosts.values().flat_map(|sim_host| sim_host.volumes.keys());
         let is_name_taken = known.any(|key| key.name == name && !self.deleted_volumes.contains(key));
-        let history = self.histories.entry(workload_name(name)).or_default();
+        let history = self.histories.entry(name.into()).or_default();
         history.may_be_split |= is_name_taken;
         history.accept_loss(Data::default());
     }
@@ -268,8 +274,11 @@ impl SimCluster {
     pub fn remove_volume(&mut self, name: &str, abandons: bool) {
         let view = &self.store.view;
         let Some(volume) = view.volumes.get(name) else { return };
-        let user =
-            view.workloads.get(&workload_name(name)).filter(|user| user.requested.desired != DesiredState::Deleted);
+        let is_user = |user: &&WorkloadState| {
+            let is_listed = user.requirements.volumes.contains(&volume.name);
+            user.requested.desired != DesiredState::Deleted && (is_listed || volume.belongs_to(user))
+        };
+        let user = view.workloads.get(&workload_of(name)).filter(is_user);
         if user.is_some_and(|user| {
             !abandons || user.requested.desired == DesiredState::Running || view.primary_host(&user.name).is_some()
         }) {
@@ -279,7 +288,7 @@ impl SimCluster {
         deleted.mark_changed(self.now_ms());
         self.deleted_volumes.insert(deleted.key());
         self.store.view.volumes.insert(name.into(), deleted);
-        self.histories.entry(workload_name(name)).or_default().accept_loss(Data::default());
+        self.histories.entry(name.into()).or_default().accept_loss(Data::default());
     }
 
     /// Runs `pollux volume import NAME` on the host `on`, for a volume without a workload.
@@ -298,7 +307,7 @@ impl SimCluster {
         let lineage = &volume.content.version.lineage;
         let images = self.hosts.values().flat_map(|sim_host| sim_host.images(&key));
         let replaced = images.filter(|disk| disk.lineage.branch == lineage.branch).max_by_key(|disk| disk.data.writes);
-        let history = self.histories.get_mut(&workload_name(name)).expect("find the history");
+        let history = self.histories.get_mut(name).expect("find the history");
         let replaced = replaced.map(|disk| disk.data).filter(|data| !history.contains(history.acknowledged, *data));
         let base = replaced.unwrap_or(history.acknowledged);
         history.accept_loss(base);
@@ -311,8 +320,8 @@ impl SimCluster {
         self.store.view.volumes.insert(name.into(), volume);
     }
 
-    /// Runs `pollux run --name NAME --volume NAME:/data` on the host `home`.
-    pub fn run_with_volume(&mut self, name: &str, home: &str) {
+    /// Runs `pollux run --name NAME --volume NAME:/data ...` on the host `home`.
+    pub fn run_with_volumes(&mut self, name: &str, home: &str) {
         if !self.is_daemon_connected(&host(home)) {
             return;
         }
@@ -340,7 +349,9 @@ impl SimCluster {
         record.requirements.has_data = false;
         record.requested.changed_ms = self.now_ms();
         if self.prepare_directory(&host(home), &record) {
-            self.create_volume(name);
+            for volume in self.volume_names(name) {
+                self.create_volume(&volume);
+            }
             self.store.view.workloads.insert(workload, record);
             self.update_reports(&[]);
             self.change(name, WorkloadState::request_start);

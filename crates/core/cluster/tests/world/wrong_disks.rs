@@ -33,54 +33,64 @@ impl SimCluster {
         self.note_wrong_disks();
     }
 
-    /// Switches a host off, and makes its disk of `workload` lose its last `writes`. The label stays.
-    pub fn lose_writes(&mut self, name: &str, workload: &str, writes: u64) {
+    /// Switches a host off, and makes its image of `disk` lose its last `writes`. The label stays.
+    pub fn lose_writes(&mut self, name: &str, disk: &str, writes: u64) {
         self.kill_host(name);
-        let Some(data) = self.any_disk(name, workload).map(|disk| disk.data) else { return };
-        let older = self.histories[&workload_name(workload)].rewind(data, writes);
-        self.any_disk_mut(name, workload).expect("found above").data = older;
+        let Some(data) = self.any_disk(name, disk).map(|image| image.data) else { return };
+        let older = self.histories[disk].rewind(data, writes);
+        self.any_disk_mut(name, disk).expect("found above").data = older;
         self.note_wrong_disks();
     }
 
-    /// Switches the host `to` off, and replaces its disk of `workload` with a copy of the one on `from`.
-    pub fn clone_disk(&mut self, from: &str, to: &str, workload: &str) {
-        let Some(disk) = self.disk(from, workload).cloned() else { return };
-        let attachment = |name| self.hosts[&host(name)].directories.get(&workload_name(workload))?.attachment();
+    /// Switches a host off, and deletes the image of `disk` from its workload's directory. The other disks stay.
+    pub fn lose_image(&mut self, name: &str, disk: &str) {
+        self.kill_host(name);
+        if let Some(directory) = self.host_mut(name).directories.get_mut(&workload_of(disk)) {
+            directory.disks.remove(disk);
+        }
+        self.note_wrong_disks();
+    }
+
+    /// Switches the host `to` off, and replaces its image of `disk` with a copy of the one on `from`.
+    pub fn clone_disk(&mut self, from: &str, to: &str, disk: &str) {
+        let Some(image) = self.disk(from, disk).cloned() else { return };
+        let workload = workload_of(disk);
+        let attachment = |name| self.hosts[&host(name)].directories.get(&workload)?.attachment(disk);
         if from == to || attachment(from) != attachment(to) {
             return;
         }
         self.kill_host(to);
-        self.directory_mut(to, workload).disk = Some(disk);
+        self.directory_mut(to, &workload.0).disks.insert(disk.into(), image);
         self.note_wrong_disks();
     }
 
-    /// Switches a host off, and damages the metadata of its disk of `workload`.
-    pub fn damage_metadata(&mut self, name: &str, workload: &str) {
+    /// Switches a host off, and damages the metadata of its image of `disk`.
+    pub fn damage_metadata(&mut self, name: &str, disk: &str) {
         self.kill_host(name);
-        if let Some(disk) = self.any_disk_mut(name, workload) {
-            disk.copy.is_damaged = true;
+        if let Some(image) = self.any_disk_mut(name, disk) {
+            image.copy.is_damaged = true;
         }
         self.note_wrong_disks();
     }
 
     /// Damages a block that the workload has written long ago, and never reads.
-    pub fn damage_block(&mut self, name: &str, workload: &str) {
-        if let Some(disk) = self.any_disk_mut(name, workload) {
-            disk.has_bad_block = true;
+    pub fn damage_block(&mut self, name: &str, disk: &str) {
+        if let Some(image) = self.any_disk_mut(name, disk) {
+            image.has_bad_block = true;
         }
     }
 
-    /// Cuts the power of all hosts during a commit of `workload`, which only the disk of `finisher` completes.
-    pub fn interrupt_commit(&mut self, workload: &str, finisher: &str) {
-        let name = workload_name(workload);
-        let is_replica = |process: &&Process| matches!(process.role, Role::Primary | Role::Backup { .. });
-        let data = self.process(&host(finisher), &name).filter(is_replica).map(|process| process.data);
+    /// Cuts the power of all hosts during a commit of `disk`, which only the host `finisher` completes.
+    pub fn interrupt_commit(&mut self, disk: &str, finisher: &str) {
+        let is_replica = |process: &Process| matches!(process.role, Role::Primary | Role::Backup { .. });
+        let has_replica = self.process(&host(finisher), &workload_of(disk)).is_some_and(is_replica);
+        let data = self.disk(finisher, disk).filter(|_| has_replica).map(|image| image.logged);
         for host in self.hosts.keys().cloned().collect::<Vec<_>>() {
             self.kill_host(&host.0);
         }
         if let Some(data) = data {
-            let unacknowledged = self.histories.get_mut(&name).expect("find the history").append_unacknowledged(data);
-            self.disk_mut(&host(finisher), &name).data = unacknowledged;
+            let unacknowledged = self.history_mut(disk).append_unacknowledged(data);
+            self.disk_mut(&host(finisher), disk).data = unacknowledged;
         }
     }
 
