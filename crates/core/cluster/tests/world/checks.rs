@@ -124,7 +124,8 @@ impl SimCluster {
         for sim_host in self.hosts.values() {
             for (workload, process) in sim_host.processes.iter().filter(|(_, process)| process.role == Role::Primary) {
                 // A primary with a backup releases no output without it, and notices its loss in the next tick.
-                let is_only_one = !process.backups.is_empty() || running.insert(workload);
+                // One that waits for its first backup executes nothing, so a recovery may replace it.
+                let is_only_one = !process.backups.is_empty() || process.awaits_backup || running.insert(workload);
                 assert!(is_only_one || self.histories[&workload.0].may_be_split, "{workload} runs twice");
             }
         }
