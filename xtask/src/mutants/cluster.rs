@@ -100,8 +100,15 @@ pub(super) const MUTANTS: [Mutant; 63] = [
         name: "start-from-older-copy",
         rule: "no cold start from a copy that is older than another",
         file: COPIES,
-        old: "newest > generation.max(workload.recovered_generation)",
-        new: "newest > generation.max(u64::MAX - 1)",
+        old: "replica.generation() > generation.max(workload.recovered_generation)",
+        new: "replica.generation() > generation.max(u64::MAX - 1)",
+    },
+    Mutant {
+        name: "label-hides-later-run",
+        rule: "a newer label is ignored only if its copy has no other commits",
+        file: COPIES,
+        old: "self.has_same_commits(holder)",
+        new: "true",
     },
     Mutant {
         name: "start-from-earlier-process",

@@ -13,7 +13,7 @@
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::diagnosis::Problem;
 use crate::lineage::{Containment, DiskVersion};
-use crate::report::{DiskCopy, ReplicaFault};
+use crate::report::{DiskCopy, ReplicaFault, ReplicaReport};
 use crate::view::{ClaimState, ClusterView};
 use crate::volumes::VolumeRecord;
 use alloc::format;
@@ -27,9 +27,9 @@ pub(crate) enum StartBlock {
     StoreBehind { host: HostName, generation: u64 },
     /// Its disks are missing, or are not those that the last primary has used.
     CopyLost,
-    /// Its backup has won the claim, but has exited before it had written its whole log to its disks. The previous
-    /// primary's host has all acknowledged writes.
-    TakeoverInterrupted { previous: HostName },
+    /// Its backup has won the claim, but has exited before it had labeled all its disks as a primary's, and so before it
+    /// has released an output. The copy on `complete` has all acknowledged writes.
+    TakeoverInterrupted { complete: HostName },
     /// The metadata of one of its volumes is damaged, and another host has a copy.
     CopyDamaged,
     /// The power has failed during a commit that only the backup on `complete` has finished. That backup has all
@@ -97,6 +97,39 @@ impl DiskCopy {
         // The last report of a host that has failed has no commit numbers.
         let commits = self.versions.iter().map(|version| version.commit.unwrap_or(u64::MAX));
         (self.generation, commits.fold(0, u64::saturating_add), self.is_from_primary)
+    }
+
+    /// Returns how many disks are labeled with `generation`. A replica labels one disk after the other.
+    fn labels_of(&self, generation: u64) -> usize {
+        self.versions.iter().filter(|version| version.generation == generation).count()
+    }
+
+    /// Returns whether both copies are idle, and no disk has more commits than that of `other`.
+    fn has_no_more_commits_than(&self, other: &Self) -> bool {
+        let mut disks = self.versions.iter().zip(&other.versions);
+        self.versions.len() == other.versions.len()
+            && disks.all(|(own, other)| own.commit.is_some() && own.commit <= other.commit)
+    }
+
+    fn has_same_commits(&self, other: &Self) -> bool {
+        self.has_no_more_commits_than(other) && other.has_no_more_commits_than(self)
+    }
+
+    /// Returns whether this copy has got labels of the generation of `claim` before `holder`, the copy of the claim's
+    /// holder, had all of them, and has not been written since. The replicas label their disks in parallel.
+    fn is_only_relabeled(&self, holder: &Self, claim: &ClaimState) -> bool {
+        let is_holder_late = holder.generation.saturating_add(1) == claim.generation;
+        let has_new_label = self.labels_of(claim.generation) > 0 && self.generation <= claim.generation;
+        if !is_holder_late || !has_new_label || self.is_from_primary || self.is_incomplete {
+            return false;
+        }
+        // A primary that has lost a backup continues its branch, and does not wait for its labels.
+        if holder.is_from_primary {
+            let mut disks = self.versions.iter().zip(&holder.versions);
+            return disks.all(|(own, other)| own.commit.is_some() && own.lineage.branch == other.lineage.branch);
+        }
+        // With other commits, the holder may have run, and its disks may have been restored since.
+        self.has_same_commits(holder)
     }
 
     /// Returns the commit number of each disk, such as `41, 7`, unless one is unknown.
@@ -263,6 +296,26 @@ impl ClusterView {
         Ok(())
     }
 
+    /// Returns the host whose copy has all acknowledged writes, if the holder of `claim` has not ended its takeover. `own`
+    /// is the holder's copy.
+    fn complete_host_after_takeover<'a>(
+        &'a self,
+        workload: &'a WorkloadState,
+        claim: &ClaimState,
+        own: &DiskCopy,
+    ) -> Option<&'a HostName> {
+        let (relabeled, others): (Vec<_>, Vec<_>) =
+            self.usable_copies(workload).partition(|(_, copy)| copy.is_only_relabeled(own, claim));
+        let newest = others.into_iter().max_by_key(|(_, copy)| copy.rank());
+        let previous_primary = newest.filter(|(_, copy)| copy.is_from_primary && copy.generation >= own.generation);
+        // A primary that hands over has all writes on its disks. Those of another follower may lag behind.
+        let is_old_primary = |host: &HostName| *host == workload.home && host != self.disk_host(workload);
+        let (host, copy) = previous_primary.or(relabeled.iter().copied().find(|(host, _)| is_old_primary(host)))?;
+        // A copy with the new labels contains those with the old ones, so that no host sets its copy aside.
+        let equal = relabeled.into_iter().filter(|(_, other)| other.has_same_commits(copy));
+        Some(equal.max_by_key(|(_, other)| other.labels_of(claim.generation)).map_or(host, |(host, _)| host))
+    }
+
     /// Checks that the host which ran `workload` last according to `claim` has its newest disks.
     pub(crate) fn check_start(&self, workload: &WorkloadState, claim: &ClaimState) -> Result<(), StartBlock> {
         if !workload.requirements.has_data {
@@ -287,16 +340,18 @@ impl ClusterView {
         }
         let own = own.copy.as_ref().ok_or(StartBlock::CopyLost)?;
         let DiskCopy { generation, is_from_primary, .. } = *own;
-        if newest.is_some_and(|(newest, _)| newest > generation.max(workload.recovered_generation)) {
+        let has_run_later = |replica: &ReplicaReport| {
+            replica.generation() > generation.max(workload.recovered_generation)
+                && !replica.copy.as_ref().is_some_and(|copy| copy.is_only_relabeled(own, claim))
+        };
+        if self.last_reports(&workload.name).any(|(_, replica)| has_run_later(replica)) {
             return Err(StartBlock::CopyLost);
         }
         // A backup labels its disks as a primary's after it has replayed its log, and before it releases an output.
         if !is_from_primary && generation > workload.recovered_generation {
-            return Err(match self.newest_copy(workload) {
-                Some((host, copy)) if copy.is_from_primary && copy.generation >= generation => {
-                    StartBlock::TakeoverInterrupted { previous: host.clone() }
-                }
-                _ => StartBlock::CopyLost,
+            return Err(match self.complete_host_after_takeover(workload, claim, own) {
+                Some(host) => StartBlock::TakeoverInterrupted { complete: host.clone() },
+                None => StartBlock::CopyLost,
             });
         }
         let possible = self.hosts_with_possible_copies(workload, claim).into_iter();
@@ -343,8 +398,7 @@ impl ClusterView {
         }
         let block = self.check_start(workload, claim);
         let host = match &block {
-            Err(StartBlock::TakeoverInterrupted { previous }) => previous,
-            Err(StartBlock::CommitInterrupted { complete }) => complete,
+            Err(StartBlock::TakeoverInterrupted { complete } | StartBlock::CommitInterrupted { complete }) => complete,
             _ => self.newest_copy(workload)?.0,
         };
         let recovery =
@@ -356,9 +410,13 @@ impl ClusterView {
     /// Returns the usable copy with the highest [`DiskCopy::rank`].
     #[must_use]
     pub fn newest_copy<'a>(&'a self, workload: &'a WorkloadState) -> Option<(&'a HostName, &'a DiskCopy)> {
+        self.usable_copies(workload).max_by_key(|(_, copy)| copy.rank())
+    }
+
+    fn usable_copies<'a>(&'a self, workload: &'a WorkloadState) -> impl Iterator<Item = (&'a HostName, &'a DiskCopy)> {
         let reports = self.last_reports(&workload.name);
         let copies = reports.filter_map(|(host, replica)| Some((host, replica.copy.as_ref()?)));
-        copies.filter(|(_, copy)| !copy.is_incomplete && !copy.is_damaged).max_by_key(|(_, copy)| copy.rank())
+        copies.filter(|(_, copy)| !copy.is_incomplete && !copy.is_damaged)
     }
 
     /// Plans to continue `workload` from the copy on `host`. `claim` is its newest claim. Fails with the reason if that
@@ -451,14 +509,16 @@ impl ClusterView {
         let mut losses = Vec::new();
         let is_restored = newest > claim.generation;
         let is_last_primary = !is_restored && self.disk_host(workload) == host;
-        let is_current = match self.check_start(workload, claim) {
+        let block = self.check_start(workload, claim);
+        let is_takeover_interrupted = matches!(block, Err(StartBlock::TakeoverInterrupted { .. }));
+        let is_current = match block {
             _ if is_sealed && !copy.predates_restore => true,
             _ if !is_restored && self.has_final_disks(workload, claim, copy) => true,
             Err(StartBlock::CopyLost | StartBlock::CopyDamaged | StartBlock::CopyBehind { .. }) => false,
             Err(StartBlock::CommitInterrupted { complete }) => complete == *host,
             // The last report of a host that is down may predate the end of its takeover.
-            Err(StartBlock::TakeoverInterrupted { previous }) => {
-                previous == *host && self.is_alive(self.disk_host(workload))
+            Err(StartBlock::TakeoverInterrupted { complete }) => {
+                complete == *host && self.is_alive(self.disk_host(workload))
             }
             _ => is_last_primary,
         };
@@ -472,10 +532,13 @@ impl ClusterView {
                 "the copy is a backup's or was restored, and may lack the last writes that clients have seen".into(),
             );
         }
+        let successor = self.last_copy(self.disk_host(workload), workload).filter(|_| is_takeover_interrupted);
         for (other, other_copy) in self.other_copies(workload, host) {
             // A primary starts a branch before it executes anything.
             let is_unused = other_copy.generation == claim.generation && self.is_primary_unused(workload, claim);
-            if other_copy.containment_in(copy) > Containment::Unproven && !is_unused {
+            let is_only_relabeled = successor.is_some_and(|successor| other_copy.is_only_relabeled(successor, claim))
+                && other_copy.has_no_more_commits_than(copy);
+            if other_copy.containment_in(copy) > Containment::Unproven && !is_unused && !is_only_relabeled {
                 let content = other_copy.describe();
                 losses.push(format!("the copy on {other} has {content}, with writes that this one lacks"));
             }

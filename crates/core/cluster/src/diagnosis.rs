@@ -478,8 +478,8 @@ impl ClusterView {
                 (format!("its newest disks are on {host}, which was removed from the cluster"), recover)
             }
             _ if !self.is_alive(host) => (format!("its newest disks are on {host}, which is down"), bring_back),
-            Err(StartBlock::TakeoverInterrupted { previous }) => (
-                format!("its takeover on {host} was interrupted, so its newest disks are on {previous}"),
+            Err(StartBlock::TakeoverInterrupted { complete }) => (
+                format!("its takeover on {host} was interrupted, so its newest disks are on {complete}"),
                 format!("bring all hosts back. Otherwise {recover}"),
             ),
             Err(StartBlock::CopyLost) if self.has_only_sealed_volumes(workload, claim) => {

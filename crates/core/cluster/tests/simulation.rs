@@ -13,7 +13,8 @@ use pollux_cluster::*;
 use std::time::Duration;
 use world::half_broken::DETECTION_TICKS;
 use world::{
-    DiskName, HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name,
+    DiskName, GenerationChange, HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK,
+    host, workload_name,
 };
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
@@ -272,6 +273,15 @@ impl Simulation {
         }
         match kind {
             0 => cluster.host_mut(name).has_bad_credentials = true,
+            1 if cluster.tick.is_multiple_of(2) => {
+                let change = GenerationChange::ALL[cluster.random.below(3) as usize];
+                let written = cluster.random.below(u64::MAX);
+                if cluster.prints_steps {
+                    println!("  {change:?}, {written:b}");
+                }
+                cluster.interrupt_labeling(workload, change, written);
+                self.start_some_hosts();
+            }
             1 => {
                 cluster.interrupt_commit(disk, name);
                 self.start_some_hosts();

@@ -308,6 +308,58 @@ fn commit_that_only_the_backup_has_finished_needs_no_operator() {
     assert_eq!((cluster.primary_host("vm"), set_aside_copies(&cluster)), (Some(host("b")), [0; 3]));
 }
 
+/// Returns a cluster in which a workload with two volumes runs on `a`, with two backups.
+fn cluster_with_two_volumes() -> SimCluster {
+    let mut cluster = SimCluster::new(7, &ALL.map(|name| (name, None)));
+    cluster.volume_count = 2;
+    cluster.run_with_volumes("vm", "a");
+    cluster.change("vm", |record| record.requirements.backups = 2);
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_hosts("vm").len() == 2));
+    cluster.run_for(2);
+    cluster
+}
+
+#[test]
+fn power_failure_needs_no_operator_whichever_labels_were_written() {
+    let running = cluster_with_two_volumes();
+    for change in world::GenerationChange::ALL {
+        for written in 0..1 << 6 {
+            let mut cluster = running.clone();
+            cluster.interrupt_labeling("vm", change, written);
+            start_all(&mut cluster);
+            // The simulation checks the content of each volume at the start.
+            let has_started = cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some());
+            assert!(has_started, "{change:?}, {written:06b}: {}", cluster.describe());
+        }
+    }
+}
+
+#[test]
+fn power_failure_with_only_the_labels_of_a_follower_written_sets_nothing_aside() {
+    for written in [0b00_00_11, 0b11_00_00, 0b11_00_01] {
+        let mut cluster = cluster_with_two_volumes();
+        assert_eq!(cluster.backup_hosts("vm")[0], host("b"));
+        cluster.interrupt_labeling("vm", world::GenerationChange::SwitchOver, written);
+        start_all(&mut cluster);
+        assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+        assert_eq!(set_aside_copies(&cluster), [0; 3]);
+    }
+}
+
+#[test]
+fn successor_that_was_restored_to_before_its_switchover_waits_for_an_operator() {
+    let mut cluster = cluster_with_two_volumes();
+    let saved = cluster.save_host("b");
+    cluster.add_task("vm", TaskKind::MovePrimary { to: host("b") });
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm") == Some(host("b"))));
+    cluster.run_for(2);
+    cluster.kill_host("a");
+    cluster.kill_host("c");
+    cluster.restore_host("b", &saved);
+    start_all(&mut cluster);
+    assert_down(&mut cluster, "are gone");
+}
+
 #[test]
 fn damaged_metadata_is_not_started_from() {
     let mut cluster = protected_cluster();

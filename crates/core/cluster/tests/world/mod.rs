@@ -29,7 +29,7 @@ pub use daemon::StoreLoad;
 pub use half_broken::HostTrouble;
 pub use prng::Xorshift;
 pub use replicas::{Process, Role};
-pub use wrong_disks::HostSnapshot;
+pub use wrong_disks::{GenerationChange, HostSnapshot};
 
 pub const TICK: Duration = Duration::from_millis(100);
 /// The most ticks that a process takes to start, or a clone to complete.

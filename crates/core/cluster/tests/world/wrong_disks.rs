@@ -11,6 +11,18 @@ pub struct HostSnapshot {
     seen: SeenRecords,
 }
 
+/// A reason for which the replicas of a running workload label their disks with a new generation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum GenerationChange {
+    SwitchOver,
+    Takeover,
+    BackupLoss,
+}
+
+impl GenerationChange {
+    pub const ALL: [Self; 3] = [Self::SwitchOver, Self::Takeover, Self::BackupLoss];
+}
+
 impl SimCluster {
     pub fn save_host(&self, name: &str) -> HostSnapshot {
         let sim_host = &self.hosts[&host(name)];
@@ -91,6 +103,34 @@ impl SimCluster {
         if let Some(data) = data {
             let unacknowledged = self.history_mut(disk).append_unacknowledged(data);
             self.disk_mut(&host(finisher), disk).data = unacknowledged;
+        }
+    }
+
+    /// Cuts the power of all hosts during `change`, which involves the first backup of `workload`. The replicas write
+    /// their labels in parallel, one disk after the other. Each bit of `written` says whether one label was written.
+    pub fn interrupt_labeling(&mut self, workload: &str, change: GenerationChange, mut written: u64) {
+        let name = workload_name(workload);
+        let Some(primary) = self.primary_host(workload) else { return };
+        let Some(backup) = self.backup_hosts(workload).into_iter().next() else { return };
+        if !self.process(&backup, &name).is_some_and(|process| matches!(process.role, Role::Backup { .. })) {
+            return;
+        }
+        let before = self.hosts.clone();
+        match change {
+            GenerationChange::SwitchOver => _ = self.hand_over(&primary, &name, &backup),
+            GenerationChange::Takeover => _ = self.claim(&backup, &name),
+            GenerationChange::BackupLoss => self.release_backups(&primary, &name, &[backup]),
+        }
+        for (host, old) in &before {
+            self.kill_host(&host.0);
+            for (disk, old) in old.directories.get(&name).iter().flat_map(|directory| &directory.disks) {
+                if written.is_multiple_of(2) {
+                    let image = self.disk_mut(host, disk);
+                    image.copy = old.copy.clone();
+                    image.lineage = old.lineage.clone();
+                }
+                written /= 2;
+            }
         }
     }
 
