@@ -44,6 +44,18 @@ fn stop(cluster: &mut SimCluster) {
     });
 }
 
+/// Removes the neighbour of each host on which the last replica has found no space. Returns whether there was one.
+fn remove_crowding_neighbours(cluster: &mut SimCluster) -> bool {
+    let mut has_removed = false;
+    for sim_host in cluster.hosts.values_mut() {
+        let failure = sim_host.directories.get(&workload_name(NAME)).and_then(|directory| directory.failure.as_ref());
+        if failure.is_some_and(|failure| failure.contains("No space left")) {
+            has_removed |= std::mem::take(&mut sim_host.has_neighbour);
+        }
+    }
+    has_removed
+}
+
 impl Simulation {
     fn run_volume_commands(mut self, volume_count: usize) {
         self.cluster.volume_count = volume_count;
@@ -176,6 +188,10 @@ impl Simulation {
             cluster.run_for(1);
             if wait_until_protected(cluster, NAME, Duration::from_secs(40)) {
                 return true;
+            }
+            // A volume that has grown may not fit beside a neighbour.
+            if remove_crowding_neighbours(cluster) {
+                continue;
             }
             assert!(self.is_destructive, "it needs an operator: {}", cluster.describe());
             if create_missing_volumes(cluster, NAME) {
