@@ -330,7 +330,7 @@ impl Reconciler {
             let Some(copy) = self.attached_image(attachment).and_then(|image| image.to_copy(registered)) else {
                 return false;
             };
-            if !volume.matches(attachment) || self.is_in_doubt(view, volume) {
+            if !volume.matches(attachment) || self.is_in_doubt(view, volume) || view.newer_holder(volume).is_some() {
                 return false;
             }
             if !view.is_final(volume) {

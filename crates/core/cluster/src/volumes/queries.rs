@@ -1,6 +1,6 @@
 //! What any host can tell about a volume from the cluster's records.
 
-use super::record::{Attachment, Integrity, VolumeRecord};
+use super::record::{Attachment, Integrity, VolumeCopy, VolumeRecord};
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::diagnosis::{Problem, join, recover_hint};
 use crate::lineage::Containment;
@@ -89,6 +89,24 @@ impl ClusterView {
             return Vec::new();
         }
         self.hosts.keys().filter(|host| !self.is_alive(host)).collect()
+    }
+
+    /// Returns another host whose copy shows that the owner of `volume` has taken an old content. That happens if no
+    /// host that was up could notice a restore of the store. A recovery changes the record, and so ends the doubt.
+    pub(crate) fn newer_holder<'a>(&self, volume: &'a VolumeRecord) -> Option<&'a HostName> {
+        let is_as_taken = volume.owner.as_ref()?.since_ms == volume.changed_ms;
+        if !is_as_taken || !self.is_final(volume) {
+            return None;
+        }
+        let disk_host = self.disk_host(self.owner_of(volume)?);
+        // A backup may be ahead by one commit that no client has seen.
+        let last_commit = volume.content.version.commit?.saturating_add(1);
+        let mut copies = volume.copies.iter().filter(|(host, _)| *host != disk_host && self.hosts.contains_key(host));
+        // An interrupted import or resize leaves a copy without a generation.
+        let (host, _) = copies.find(|(_, VolumeCopy { version, .. })| {
+            version.generation > 0 && version.commit > Some(last_commit) && volume.is_contained_in(version)
+        })?;
+        Some(host)
     }
 
     /// Returns whether the disks of `workload` are volumes, and it has not run since any of them was sealed.
@@ -280,6 +298,10 @@ impl ClusterView {
                     cause: format!("the volume {name} belongs to the workload {other}"),
                     hint: format!("`pollux rm {other}` releases it, and keeps its data"),
                 });
+            }
+            if let Some(holder) = self.newer_holder(volume) {
+                let cause = format!("{holder} has newer data of the volume {name} than the store knows");
+                return Some(Problem { cause, hint: recover_hint(workload) });
             }
             let local_copy = volume.copies.get(self.disk_host(workload));
             let is_unreadable = match self.is_final(volume) {

@@ -27,11 +27,10 @@ impl Recovery {
     pub fn volume_records(&self, workload: &WorkloadState, now_ms: u64) -> Vec<VolumeRecord> {
         let mut volumes = self.volumes.clone();
         for volume in &mut volumes {
-            if volume.is_owned_by(workload) {
-                volume.seal(self.generation, now_ms);
-            } else {
+            if !volume.is_owned_by(workload) {
                 volume.take(workload, self.generation, now_ms);
             }
+            volume.seal(self.generation, now_ms);
         }
         volumes
     }
@@ -135,6 +134,11 @@ impl ClusterView {
             }
             if let Some(holder) = holder {
                 choices.losses.extend(choose_copy(&mut chosen, holder));
+            }
+            if let Some(newer) =
+                self.newer_holder(volume).filter(|newer| !chosen.is_current(&volume.copies[*newer].version))
+            {
+                choices.losses.push(format!("the copy of the volume {name} on {newer} has writes that this one lacks"));
             }
             for awaited in self.awaited_hosts(volume) {
                 choices.losses.push(format!("{awaited} is down, and may have newer data"));

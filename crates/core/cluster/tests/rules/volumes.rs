@@ -248,6 +248,30 @@ fn restore_that_no_host_could_notice_keeps_the_newer_copy_and_is_reported() {
 }
 
 #[test]
+fn newer_copy_that_returns_after_an_unnoticed_restore_is_not_passed_over() {
+    for chosen in ["a", "c"] {
+        let mut cluster = cluster_with_restored_empty_volume(false);
+        let newest = cluster.histories["vm"].acknowledged;
+        // The workload takes the empty volume, and cannot start before the other hosts are back.
+        cluster.start_host("c");
+        cluster.run_with_volumes("vm", "c");
+        wait_for(&mut cluster, |cluster| !cluster.workload("vm").attached.is_empty());
+        cluster.directory_mut("c", "vm").is_fetching = true;
+        cluster.start_host("a");
+        cluster.start_host("b");
+        cluster.run_for(20);
+        cluster.directory_mut("c", "vm").is_fetching = false;
+        cluster.run_for(20);
+        assert!(cluster.diagnose("vm").cause.contains("a has newer data"), "{}", cluster.describe());
+        assert!(!cluster.recover("vm", "c", false), "the old content needs a confirmation");
+        assert!(cluster.recover("vm", chosen, chosen == "c"), "{}", cluster.describe());
+        wait_for(&mut cluster, |cluster| cluster.primary_host("vm") == Some(host(chosen)));
+        let history = &cluster.histories["vm"];
+        assert_eq!(history.contains(history.acknowledged, newest), chosen == "a");
+    }
+}
+
+#[test]
 fn former_home_gives_back_the_space_of_a_grown_volume() {
     let mut cluster = running_cluster();
     cluster.guest_bytes = world::host_space::HOST_BYTES;
