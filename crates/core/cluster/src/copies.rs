@@ -35,6 +35,8 @@ pub(crate) enum StartBlock {
     /// The power has failed during a commit that only the backup on `complete` has finished. That backup has all
     /// acknowledged writes.
     CommitInterrupted { complete: HostName },
+    /// As [`Self::CommitInterrupted`], but no host has the last commit of every volume.
+    CommitsScattered,
     /// The copy on `other` has writes that its own lacks: its disk was restored or has lost writes, or the histories have forked.
     CopyBehind { other: HostName },
     /// These hosts are down, and may have newer disks.
@@ -44,7 +46,13 @@ pub(crate) enum StartBlock {
 impl StartBlock {
     /// Whether the cluster looks for a recovery that loses nothing, instead of waiting for an operator.
     pub(crate) fn allows_automatic_recovery(&self) -> bool {
-        matches!(self, Self::StoreBehind { .. } | Self::TakeoverInterrupted { .. } | Self::CommitInterrupted { .. })
+        matches!(
+            self,
+            Self::StoreBehind { .. }
+                | Self::TakeoverInterrupted { .. }
+                | Self::CommitInterrupted { .. }
+                | Self::CommitsScattered
+        )
     }
 }
 
@@ -293,7 +301,43 @@ impl ClusterView {
                 return Err(StartBlock::CommitInterrupted { complete: (*host).clone() });
             }
         }
-        Ok(())
+        let is_behind = (0..workload.attached.len()).any(|slot| self.next_commit(workload, own, slot).is_some());
+        if is_behind && !own.is_damaged { Err(StartBlock::CommitsScattered) } else { Ok(()) }
+    }
+
+    /// Returns a host that is up and has one more commit of the disk in `slot` than `own`, with that version.
+    fn next_commit<'a>(
+        &'a self,
+        workload: &'a WorkloadState,
+        own: &DiskCopy,
+        slot: usize,
+    ) -> Option<(&'a HostName, &'a DiskVersion)> {
+        self.other_copies(workload, self.disk_host(workload)).into_iter().find_map(|(host, copy)| {
+            let version = copy.versions.get(slot).filter(|_| copy.versions.len() == own.versions.len())?;
+            let is_ahead = version.containment_in(&own.versions[slot]) == Containment::Ahead(1);
+            (is_ahead && self.is_alive(host)).then_some((host, version))
+        })
+    }
+
+    /// Returns the recovery after [`StartBlock::CommitsScattered`]: the last primary's host fetches each volume of which
+    /// a backup has one more commit. Clients have seen that commit if this host's disk has lost it.
+    fn gathering_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
+        // Only an operator's choice may supersede a record that a host is about to write back.
+        if self.restore_found_ms().is_some() {
+            return None;
+        }
+        let host = self.disk_host(workload);
+        let own = self.last_copy(host, workload)?;
+        let Recovery { number, generation, mut volumes, .. } = self.plan_from_reports(workload, claim, host).ok()?;
+        volumes.retain(|volume| volume.is_owned_by(workload));
+        for volume in &mut volumes {
+            let slot = workload.attached.iter().position(|attachment| volume.matches(attachment));
+            if let Some((holder, version)) = slot.and_then(|slot| self.next_commit(workload, own, slot)) {
+                volume.continue_from(holder, version.clone());
+            }
+        }
+        // Nothing but those commits has blocked the start.
+        Some(Recovery { host: host.clone(), number, generation, losses: Vec::new(), volumes })
     }
 
     /// Returns the host whose copy has all acknowledged writes, if the holder of `claim` has not ended its takeover. `own`
@@ -399,6 +443,7 @@ impl ClusterView {
         let block = self.check_start(workload, claim);
         let host = match &block {
             Err(StartBlock::TakeoverInterrupted { complete } | StartBlock::CommitInterrupted { complete }) => complete,
+            Err(StartBlock::CommitsScattered) => return self.gathering_recovery(workload, claim),
             _ => self.newest_copy(workload)?.0,
         };
         let recovery =

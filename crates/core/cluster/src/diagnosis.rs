@@ -478,6 +478,10 @@ impl ClusterView {
                 (format!("its newest disks are on {host}, which was removed from the cluster"), recover)
             }
             _ if !self.is_alive(host) => (format!("its newest disks are on {host}, which is down"), bring_back),
+            Err(StartBlock::CommitsScattered) => (
+                format!("a backup has finished a commit of a volume that {host} lacks"),
+                format!("bring all hosts back. Otherwise {recover}"),
+            ),
             Err(StartBlock::TakeoverInterrupted { complete }) => (
                 format!("its takeover on {host} was interrupted, so its newest disks are on {complete}"),
                 format!("bring all hosts back. Otherwise {recover}"),

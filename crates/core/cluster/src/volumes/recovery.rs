@@ -2,7 +2,7 @@
 //!
 //! The chosen host's own copy is used. If it has none, it gets the newest one that a host which is up has.
 
-use super::record::{Integrity, VolumeCopy, VolumeRecord};
+use super::record::{Integrity, VolumeContent, VolumeCopy, VolumeRecord};
 use crate::copies::Recovery;
 use crate::desired::{HostName, WorkloadState};
 use crate::lineage::{Containment, DiskVersion};
@@ -33,6 +33,17 @@ impl Recovery {
             volume.seal(self.generation, now_ms);
         }
         volumes
+    }
+}
+
+impl VolumeRecord {
+    /// Makes `version` the content, and registers it as the copy of `holder`, which may not have done so yet. Returns
+    /// what is known about the integrity of that copy.
+    pub(crate) fn continue_from(&mut self, holder: &HostName, version: DiskVersion) -> Integrity {
+        let registered = self.copies.get(holder).filter(|copy| version.has_same_data(&copy.version));
+        let integrity = registered.map_or(Integrity::Unverified, |copy| copy.integrity);
+        self.set_content(holder, VolumeContent { version, ..self.content.clone() }, integrity);
+        integrity
     }
 }
 
@@ -132,8 +143,10 @@ impl ClusterView {
             if !is_current && (reported.is_none() || is_final || is_behind) {
                 choices.losses.push(describe_loss(&chosen, holder));
             }
-            if let Some(holder) = holder {
-                choices.losses.extend(choose_copy(&mut chosen, holder));
+            if let Some(holder) = holder
+                && chosen.continue_from(holder, chosen.content.version.clone()) == Integrity::Damaged
+            {
+                choices.losses.push(format!("the volume {name} has damaged files on {holder}"));
             }
             if let Some(newer) =
                 self.newer_holder(volume).filter(|newer| !chosen.is_current(&volume.copies[*newer].version))
@@ -147,14 +160,6 @@ impl ClusterView {
         }
         Ok(choices)
     }
-}
-
-/// Registers the content as the copy of `holder`, which may not have done so yet. Returns the loss if it is damaged.
-fn choose_copy(volume: &mut VolumeRecord, holder: &HostName) -> Option<String> {
-    let registered = volume.copies.get(holder).filter(|copy| volume.is_current(&copy.version));
-    let integrity = registered.map_or(Integrity::Unverified, |copy| copy.integrity);
-    volume.set_content(holder, volume.content.clone(), integrity);
-    (integrity == Integrity::Damaged).then(|| format!("the volume {} has damaged files on {holder}", volume.name))
 }
 
 fn describe_loss(chosen: &VolumeRecord, holder: Option<&HostName>) -> String {

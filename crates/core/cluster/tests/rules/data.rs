@@ -320,6 +320,26 @@ fn cluster_with_two_volumes() -> SimCluster {
 }
 
 #[test]
+fn each_volume_continues_from_its_last_commit_if_no_host_has_all_of_them() {
+    let mut cluster = cluster_with_two_volumes();
+    let is_level = |cluster: &SimCluster| {
+        let on_backup = |disk| cluster.disk("b", disk).expect("b has a copy").data;
+        cluster.acknowledged("vm") == [on_backup("vm"), on_backup("vm.2")]
+    };
+    assert!(cluster.run_until(SHORT_TIMEOUT, is_level));
+    let newest = cluster.acknowledged("vm");
+    cluster.lose_disk("c");
+    cluster.lose_writes("a", "vm", 1);
+    cluster.lose_writes("b", "vm.2", 1);
+    start_all(&mut cluster);
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    for (disk, newest) in ["vm", "vm.2"].into_iter().zip(newest) {
+        assert!(cluster.histories[disk].contains(cluster.histories[disk].acknowledged, newest), "{disk}");
+    }
+    assert_eq!(set_aside_copies(&cluster), [0; 3]);
+}
+
+#[test]
 fn power_failure_needs_no_operator_whichever_labels_were_written() {
     let running = cluster_with_two_volumes();
     for change in world::GenerationChange::ALL {
