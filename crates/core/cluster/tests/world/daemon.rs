@@ -340,6 +340,12 @@ impl SimCluster {
             if matches!(step, Step::StartBackup(_) | Step::FailStart { .. }) && !self.prepare_directory(name, &record) {
                 continue;
             }
+            let step = match step {
+                Step::StartBackup(number) if record.needs_volume_exchange() => {
+                    Step::FailStart { number, cause: "its volumes are being exchanged".into() }
+                }
+                step => step,
+            };
             if is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload))
                 || !needs_current_view(&step)
             {

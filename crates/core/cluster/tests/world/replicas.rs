@@ -375,10 +375,9 @@ impl SimCluster {
             return;
         }
         let disks = self.disk_names(host, workload);
-        let expected = self.hosts[&to].directories[workload].attachments();
-        let is_same_machine =
-            expected.len() == disks.len() && expected.iter().all(|volume| disks.contains(&volume.name));
-        if !expected.is_empty() && !is_same_machine {
+        let volumes =
+            |host: &HostName| self.hosts[host].directories[workload].attachments().iter().map(|volume| &volume.name);
+        if !volumes(host).eq(volumes(&to)) {
             self.process_mut(host, workload).clone_failure = Some("the backup has other disks".into());
             return;
         }
