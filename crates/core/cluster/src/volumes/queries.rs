@@ -98,14 +98,17 @@ impl ClusterView {
         if !is_as_taken || !self.is_final(volume) {
             return None;
         }
-        let disk_host = self.disk_host(self.owner_of(volume)?);
+        let owner = self.owner_of(volume)?;
+        let disk_host = self.disk_host(owner);
         // A backup may be ahead by one commit that no client has seen.
         let last_commit = volume.content.version.commit?.saturating_add(1);
-        let mut copies = volume.copies.iter().filter(|(host, _)| *host != disk_host && self.hosts.contains_key(host));
-        // An interrupted import or resize leaves a copy without a generation.
-        let (host, _) = copies.find(|(_, VolumeCopy { version, .. })| {
-            version.generation > 0 && version.commit > Some(last_commit) && volume.is_contained_in(version)
-        })?;
+        let copies = volume.copies.iter().filter(|(host, _)| *host != disk_host && self.hosts.contains_key(host));
+        let newer = copies.filter(|(_, VolumeCopy { version, .. })| {
+            // That includes the copy of an interrupted import or resize, which has no generation.
+            let is_abandoned = version.generation <= owner.recovered_generation;
+            !is_abandoned && version.commit > Some(last_commit) && volume.is_contained_in(version)
+        });
+        let (host, _) = newer.max_by_key(|(_, copy)| copy.version.commit)?;
         Some(host)
     }
 

@@ -262,7 +262,7 @@ fn newer_copy_that_returns_after_an_unnoticed_restore_is_not_passed_over() {
         cluster.run_for(20);
         cluster.directory_mut("c", "vm").is_fetching = false;
         cluster.run_for(20);
-        assert!(cluster.diagnose("vm").cause.contains("a has newer data"), "{}", cluster.describe());
+        assert!(cluster.diagnose("vm").cause.contains("has newer data"), "{}", cluster.describe());
         assert!(!cluster.recover("vm", "c", false), "the old content needs a confirmation");
         assert!(cluster.recover("vm", chosen, chosen == "c"), "{}", cluster.describe());
         wait_for(&mut cluster, |cluster| cluster.primary_host("vm") == Some(host(chosen)));

@@ -32,6 +32,12 @@ fn volume_stays_with_a_workload_that_may_still_start() {
     Simulation::new(355_603_553).run_volume_commands(1);
 }
 
+/// In this seed, an operator recovers from an older content. The workload then releases that volume, and takes it again.
+#[test]
+fn abandoned_copy_does_not_block_a_later_start() {
+    Simulation::new(3880).run_volume_commands(3);
+}
+
 /// Whether the workload exists, and accepts commands.
 fn exists(cluster: &SimCluster) -> bool {
     cluster.has_workload_record(NAME) && cluster.workload(NAME).requested.desired != DesiredState::Deleted
