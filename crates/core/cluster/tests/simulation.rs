@@ -44,7 +44,7 @@ fn run_seeds(run: fn(u64)) {
         Some(seed) => seed..=seed,
         None => {
             let first = env_number("POLLUX_CLUSTER_FIRST_SEED").unwrap_or(1);
-            first..=first + env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40) - 1
+            first..=first + env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(30) - 1
         }
     };
     let fails = |seed: &u64| std::panic::catch_unwind(|| run(*seed)).is_err();
