@@ -241,7 +241,9 @@ impl SimCluster {
         cluster.interrupts_takeover = false;
         // The end of another host's drain would be a second failure.
         for sim_host in cluster.hosts.values_mut() {
-            sim_host.leaving_since = None;
+            if sim_host.leaving_since.take().is_some() && sim_host.processes.is_empty() {
+                sim_host.is_shutting_down = false;
+            }
         }
         cluster.kill_host(&lost.0);
         for _ in 0..8 {
