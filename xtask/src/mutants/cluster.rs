@@ -25,7 +25,7 @@ const SEEN: &str = "crates/core/cluster/src/seen.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 63] = [
+pub(super) const MUTANTS: [Mutant; 64] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",
