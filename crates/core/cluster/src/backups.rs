@@ -59,6 +59,8 @@ enum Objection {
     Limiting,
     /// Its daemon is down. That may be a restart, and the backup still follows the primary.
     Silent,
+    /// Clients could not reach the workload when it last ran on that host.
+    Unreached,
     /// Its host is drained or lacks the memory, or it is in the rack of another replica.
     Misplaced,
     Behind,
@@ -99,7 +101,8 @@ fn objection_to(
     let misplaced = (shares_rack || view.must_leave(host, workload)).then_some(Objection::Misplaced);
     // A backup that has failed a handover would fail the next one too.
     let failed = failure.map(|failure| Objection::Unfit(failure.cause.clone()));
-    [defect, misplaced, failed].into_iter().flatten().max()
+    let unreached = workload.unreachable_hosts.contains(host).then_some(Objection::Unreached);
+    [defect, misplaced, failed, unreached].into_iter().flatten().max()
 }
 
 /// Returns the working backup that is the first to be replaced or released. Of equal ones, that is the oldest.
@@ -262,7 +265,7 @@ impl Reconciler {
     /// Returns the objection to a backup, unless that may still prove to be transient.
     fn confirm_objection(&mut self, workload: &WorkloadState, rated: &RatedBackup<'_>) -> Option<Objection> {
         let BackupAssignment { host, number, .. } = rated.backup;
-        if matches!(rated.objection, None | Some(Objection::Misplaced)) {
+        if matches!(rated.objection, None | Some(Objection::Misplaced | Objection::Unreached)) {
             self.stop_timer(workload, Timer::BackupFaulty);
         } else if self.elapsed(workload, Timer::BackupFaulty, *number) <= FAULT_TIMEOUT {
             return None;
@@ -312,6 +315,7 @@ impl Reconciler {
             // The workload may outrun every host. It is protected meanwhile, so each host is tried only once.
             Some(Objection::Limiting) => slow_at(host).is_none(),
             Some(Objection::Behind) => slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > SLOW_RETRY_DELAY),
+            Some(Objection::Unreached) => !workload.unreachable_hosts.contains(host) && slow_at(host).is_none(),
             // The last replacement may have been released because it was behind.
             Some(Objection::Misplaced) => {
                 slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > FAULT_RETRY_DELAY)

@@ -99,7 +99,8 @@ fn primary_whose_ip_packets_are_dropped_hands_over() {
     nft.args(&network.exec_prefix(HUB)[1..]).args(["nft", &rules]);
     assert!(nft.status().expect("run nft").success());
     session.check();
-    assert_eq!(cluster.wait_for_primary_and_backup(), [backup, 3 - primary - backup]);
+    let sound_hosts = [backup, 3 - primary - backup];
+    eventually("the old primary is replaced", || (cluster.wait_for_primary_and_backup() == sound_hosts).then_some(()));
 }
 
 #[test]

@@ -73,6 +73,17 @@ fn unreachable_primary_tries_each_other_host_once() {
 }
 
 #[test]
+fn unreachable_host_does_not_stay_the_backup() {
+    let mut cluster = protected_cluster();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    let backup = cluster.backup_host("vm");
+    cluster.host_mut(&primary.0).is_unreachable = true;
+    cluster.run_for(20);
+    assert_eq!(cluster.primary_host("vm"), backup);
+    assert!(cluster.backup_host("vm").is_some_and(|host| host != primary), "{}", cluster.describe());
+}
+
+#[test]
 fn unreachable_primary_stays_on_request() {
     let mut cluster = protected_cluster();
     let primary = cluster.primary_host("vm").expect("find the primary");
