@@ -14,7 +14,9 @@ use crate::check::linearizability::History;
 use crate::check::mutual_exclusion::ExclusionChecker;
 use crate::check::outputs::OutputChecker;
 use crate::check::replay::ReplayChecker;
-use crate::check::rules::{EVENTUALLY_PROTECTED, JOIN_HOLDS_NO_OUTPUT, MAKE_BEFORE_BREAK, RESTART_AFTER_EXIT};
+use crate::check::rules::{
+    EVENTUALLY_PROTECTED, JOIN_HOLDS_NO_OUTPUT, KEEPS_ROLE, MAKE_BEFORE_BREAK, RESTART_AFTER_EXIT,
+};
 use crate::check::termination::{FinalHostState, FinalState, HaltedReplica, ProcessState};
 use crate::client::Client;
 use crate::deploy::{ProcessConfig, idle_host};
@@ -311,8 +313,11 @@ impl Simulation {
         }
     }
 
-    /// Checks that the VM runs, if the plan has only switchovers and one crash.
+    /// Checks that the VM runs, if the plan has only switchovers and one crash, or a successor that is broken.
     pub(crate) fn check_survival(&self) -> Result<(), Failure> {
+        if self.plan.has_broken_successor() && self.last_primary != self.plan.pair.primary {
+            return Err(Failure(KEEPS_ROLE, "the backup has taken over".into()));
+        }
         if self.plan.has_only_exchanges() && self.started_ns.is_some() && !self.is_serving() {
             return Err(Failure(MAKE_BEFORE_BREAK, "no host runs the VM".into()));
         }

@@ -24,5 +24,7 @@ pub(crate) const CONSISTENT_DISK_COPY: &str = "a disk copy is a point-in-time im
 pub(crate) const EVENTUALLY_PROTECTED: &str = "the VM is protected again after the faults stop";
 /// Applies to deployments with two backups.
 pub(crate) const SURVIVES_TWO_CRASHES: &str = "a VM with two backups survives the crash of any two hosts";
+/// Applies to plans whose only fault is a broken disk of the backup.
+pub(crate) const KEEPS_ROLE: &str = "a primary does not hand over to a backup whose disk is broken";
 /// Applies to plans whose only faults are switchovers and one crash.
 pub(crate) const MAKE_BEFORE_BREAK: &str = "a switchover costs no replica, and the VM survives a crash during it";

@@ -1,11 +1,13 @@
 //! Adds switchovers to a plan. In some plans, the only other fault is one crash during a switchover.
 
-use super::{MS, Plan, US};
-use crate::fault::{BACKUP_HOST, FaultKind, OperatorCommand, PRIMARY_HOST, TimeBase};
+use super::{FOREVER_NS, MS, Plan, US};
+use crate::fault::{BACKUP_HOST, DiskFault, FaultKind, OperatorCommand, PRIMARY_HOST, TimeBase};
 use crate::random::Rng;
 
 /// Share of the plans with switchovers that have no other fault than one crash.
 const ONLY_EXCHANGES_PERMILLE: u64 = 250;
+/// Share of the other plans without spares in which the backup's disk breaks for good before a switchover.
+const BROKEN_SUCCESSOR_PERMILLE: u64 = 150;
 
 const EXCHANGE: FaultKind = FaultKind::Operator { host: PRIMARY_HOST, command: OperatorCommand::Exchange };
 
@@ -25,6 +27,8 @@ impl Plan {
                 restart_ns: None,
             };
             self.add(self.random_fault_time(&mut variant).max(200 * MS), crash);
+        } else if !self.has_spares() && variant.chance(BROKEN_SUCCESSOR_PERMILLE) {
+            return self.add_broken_successor(&mut variant);
         }
         for fault in self.faults.iter().filter(|fault| fault.time_base == TimeBase::Run) {
             times.push(fault.at_ns.saturating_sub(random.log_between(100 * US, 50 * MS)));
@@ -32,6 +36,25 @@ impl Plan {
         for at_ns in times {
             self.add(at_ns, EXCHANGE);
         }
+    }
+
+    /// Replaces the schedule.
+    fn add_broken_successor(&mut self, random: &mut Rng) {
+        self.faults.clear();
+        self.shared_disk = false;
+        self.send_window_bytes = 8 << 10;
+        let at_ns = random.between(20 * MS, 400 * MS);
+        let fault = random.pick(&[DiskFault::Hangs, DiskFault::Hangs, DiskFault::ReadOnly]);
+        self.add(at_ns, FaultKind::Disk { host: self.pair.backup, for_ns: FOREVER_NS, fault });
+        self.add(at_ns + random.log_between(US, 50 * MS), EXCHANGE);
+    }
+
+    /// Returns whether the plan has only a disk of the backup that breaks for good, and then a switchover.
+    pub(crate) fn has_broken_successor(&self) -> bool {
+        let [disk, exchange] = &self.faults[..] else { return false };
+        let FaultKind::Disk { host, for_ns: FOREVER_NS, fault } = disk.kind else { return false };
+        let is_broken = matches!(fault, DiskFault::Hangs | DiskFault::ReadOnly);
+        host == self.pair.backup && is_broken && exchange.kind == EXCHANGE
     }
 
     /// Returns the faults other than switchovers.
