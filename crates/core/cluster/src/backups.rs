@@ -240,7 +240,7 @@ impl Reconciler {
             return self.hand_over(workload, successor);
         }
         if primary.backups.len() > wanted {
-            return self.release_backup(workload, &worst?, objection.as_ref(), target);
+            return self.release_backup(view, workload, &worst?, objection.as_ref(), target);
         }
         let is_missing = primary.backups.len() < wanted;
         let is_requested = target.backup_host.iter().any(|host| workload.backup_on(host).is_none());
@@ -279,6 +279,7 @@ impl Reconciler {
     /// Releases a backup that the workload does not need. `confirmed` is the objection to it.
     fn release_backup(
         &mut self,
+        view: &ClusterView,
         workload: &WorkloadState,
         rated: &RatedBackup<'_>,
         confirmed: Option<&Objection>,
@@ -296,7 +297,10 @@ impl Reconciler {
             };
             return Some(self.fail_task_step(workload, format!("{host} is not eligible for a backup: {cause}")));
         }
-        if let Some(Objection::Unfit(cause)) = confirmed {
+        // A fault that the probes show keeps the host from being chosen for exactly as long as it lasts.
+        if let Some(Objection::Unfit(cause)) = confirmed
+            && view.host_defect(host).is_none()
+        {
             self.avoid_faulty_host(workload, host, cause.clone());
         }
         rated.backup.address.clone().map(Step::RemoveBackup)

@@ -39,6 +39,18 @@ fn replicas_leave_a_faulty_host_and_do_not_return() {
 }
 
 #[test]
+fn repaired_host_is_eligible_at_once() {
+    let mut cluster = cluster_with_backups(1, &["a", "b", "c"]);
+    cluster.set_trouble("b", Some(HostTrouble::LosesInboundFrames));
+    cluster.run_for(25);
+    assert_eq!(cluster.backup_hosts("vm"), [host("c")]);
+    cluster.set_trouble("b", None);
+    cluster.kill_host("c");
+    cluster.run_for(10);
+    assert_eq!(cluster.backup_hosts("vm"), [host("b")], "{}", cluster.describe());
+}
+
+#[test]
 fn unfit_backup_is_no_protection_and_gets_no_handover() {
     for trouble in [HostTrouble::VerySlowDisk, HostTrouble::ReadOnlyDisk, HostTrouble::LosesInboundFrames] {
         let mut cluster = cluster_with_backups(1, &["a", "b"]);
