@@ -114,7 +114,9 @@ impl<M: Replayable> Active<M> {
     /// backup exists.
     pub(crate) fn handle_disk_failure(&mut self, slot: SlotId) {
         self.handover.must_exit = true;
-        if !self.handover.has_failed && self.protocol.status().role == Role::Primary {
+        // A primary that has lost one backup may keep another once it has won its claim.
+        let may_have_backup = matches!(self.protocol.status().role, Role::Primary | Role::Claiming);
+        if !self.handover.has_failed && may_have_backup {
             self.handover.request(HandoverCause::Disk(slot));
         }
     }
@@ -129,6 +131,8 @@ impl<M: Replayable> Active<M> {
         match self.protocol.status().role {
             Role::Primary => {}
             Role::Unprotected => return self.fail_handover(io, cause),
+            // The guest must not see the error of its disk before it is known whether a backup remains.
+            Role::Claiming if matches!(cause, HandoverCause::Disk(_)) => return Some(self.finish_step(io, now, None)),
             _ => return None,
         }
         let to = match (cause, method) {
