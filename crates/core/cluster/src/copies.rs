@@ -116,7 +116,7 @@ impl DiskCopy {
     fn has_no_more_commits_than(&self, other: &Self) -> bool {
         let mut disks = self.versions.iter().zip(&other.versions);
         self.versions.len() == other.versions.len()
-            && disks.all(|(own, other)| own.commit.is_some() && own.commit <= other.commit)
+            && disks.all(|(disk, other)| disk.commit.is_some() && disk.commit <= other.commit)
     }
 
     fn has_same_commits(&self, other: &Self) -> bool {
@@ -134,7 +134,7 @@ impl DiskCopy {
         // A primary that has lost a backup continues its branch, and does not wait for its labels.
         if holder.is_from_primary {
             let mut disks = self.versions.iter().zip(&holder.versions);
-            return disks.all(|(own, other)| own.commit.is_some() && own.lineage.branch == other.lineage.branch);
+            return disks.all(|(disk, other)| disk.commit.is_some() && disk.lineage.branch == other.lineage.branch);
         }
         // With other commits, the holder may have run, and its disks may have been restored since.
         self.has_same_commits(holder)
@@ -313,7 +313,10 @@ impl ClusterView {
         slot: usize,
     ) -> Option<(&'a HostName, &'a DiskVersion)> {
         self.other_copies(workload, self.disk_host(workload)).into_iter().find_map(|(host, copy)| {
-            let version = copy.versions.get(slot).filter(|_| copy.versions.len() == own.versions.len())?;
+            if copy.versions.len() != own.versions.len() {
+                return None;
+            }
+            let version = copy.versions.get(slot)?;
             let is_ahead = version.containment_in(&own.versions[slot]) == Containment::Ahead(1);
             (is_ahead && self.is_alive(host)).then_some((host, version))
         })
@@ -577,7 +580,7 @@ impl ClusterView {
                 "the copy is a backup's or was restored, and may lack the last writes that clients have seen".into(),
             );
         }
-        let successor = self.last_copy(self.disk_host(workload), workload).filter(|_| is_takeover_interrupted);
+        let successor = if is_takeover_interrupted { self.last_copy(self.disk_host(workload), workload) } else { None };
         for (other, other_copy) in self.other_copies(workload, host) {
             // A primary starts a branch before it executes anything.
             let is_unused = other_copy.generation == claim.generation && self.is_primary_unused(workload, claim);

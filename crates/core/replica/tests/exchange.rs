@@ -142,16 +142,16 @@ fn primary_keeps_running_and_keeps_a_backup_that_could_not_take_over() {
 #[test]
 fn guest_sees_no_disk_error_while_a_claim_is_undecided() {
     let mut primary = Replica::new(protected_primary(machine(), test_config()));
-    let has_seen_error = |primary: &Replica| {
+    let has_seen_error = |primary: &mut Replica| {
         let mut inputs = primary.replicator.machine().applied.iter();
         inputs.any(|(_, input)| matches!(input, Input::DiskDone { status: DiskStatus::IoError, .. }))
     };
     primary.run([]);
     primary.run([Event::LinkLost(PEER)]);
     primary.run([Event::DiskDone(DiskCompletion { status: DiskStatus::IoError, ..completion(1) })]);
-    assert!(!has_seen_error(&primary));
+    assert!(!has_seen_error(&mut primary));
     primary.run([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
-    assert!(has_seen_error(&primary), "no backup remains");
+    assert!(has_seen_error(&mut primary), "no backup remains");
 }
 
 #[test]

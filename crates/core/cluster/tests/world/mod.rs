@@ -100,7 +100,7 @@ impl Directory {
         let mut copies = Vec::new();
         for attachment in self.attachments() {
             let own = self.disks.get(&attachment.name).map(to_copy);
-            let has_label = own.as_ref().is_some_and(|own| own.generation > 0);
+            let has_label = own.as_ref().is_some_and(|disk| disk.generation > 0);
             // A copy is complete without a volume that was attached after its last run.
             let Some(label) = oldest.filter(|label| !has_label && label.generation <= attachment.after_generation)
             else {

@@ -96,7 +96,7 @@ impl SimCluster {
     pub fn interrupt_commit(&mut self, disk: &str, finisher: &str) {
         let is_replica = |process: &Process| matches!(process.role, Role::Primary | Role::Backup { .. });
         let has_replica = self.process(&host(finisher), &workload_of(disk)).is_some_and(is_replica);
-        let data = self.disk(finisher, disk).filter(|_| has_replica).map(|image| image.logged);
+        let data = if has_replica { self.disk(finisher, disk).map(|image| image.logged) } else { None };
         for host in self.hosts.keys().cloned().collect::<Vec<_>>() {
             self.kill_host(&host.0);
         }
