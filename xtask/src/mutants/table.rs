@@ -122,7 +122,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "takeover-without-arbiter",
         rule: "a backup claims the next generation before it takes over",
         file: BACKUP,
-        old: "self.defer_takeover_until_lease_expiry();\n                self.start_claim(now, self.has_network);",
+        old: "self.defer_takeover_until_lease_expiry();\n                self.start_claim(now, self.has_network && !self.is_disk_stalled);",
         new: "let _ = now;\n                self.ack_due = false;\n                self.state = State::Draining(self.generation.next());\n                self.take_over_if_replayed();",
     },
     Mutant {
@@ -346,7 +346,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "isolated-backup-claims-at-once",
         rule: "a backup without the service network delays its claim",
         file: BACKUP,
-        old: "self.start_claim(now, self.has_network);",
+        old: "self.start_claim(now, self.has_network && !self.is_disk_stalled);",
         new: "self.start_claim(now, true);",
     },
     Mutant {
