@@ -139,8 +139,13 @@ static void generated(void)
     must(!memcmp(page, code, sizeof code));
 }
 
-/* 1: mov 0(%rdi), %r8d; test %r8d, %r8d; je 1b; ret */
-static const char wait_code[] = "\x44\x8b\x44\x27\x00\x45\x85\xc0\x74\xf6\xc3";
+/*
+ * 1: mov 0(%rdi), %r8d; test %r8d, %r8d; xchg %r9, -8(%rsp); je 1b; ret
+ *
+ * The counter replaces the first two instructions, and is removed if the thread resumes between them. Some CPUs take
+ * almost every interrupt there, unless the loop has a slower instruction.
+ */
+static const char wait_code[] = "\x44\x8b\x44\x27\x00\x45\x85\xc0\x4c\x87\x4c\x24\xf8\x74\xf1\xc3";
 static char *wait_function;
 static sigjmp_buf after_fault;
 
