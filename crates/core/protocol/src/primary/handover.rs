@@ -21,15 +21,16 @@ pub(super) struct PendingHandover {
     stage: Stage,
 }
 
+/// The last message that was sent.
 #[derive(Clone, Copy, Hash, Debug)]
 enum Stage {
     /// The successor has not responded to `ExchangeRequest` yet.
-    RequestSent { other: Option<LinkedBackup> },
+    Request { other: Option<LinkedBackup> },
     /// `Follow` was sent to this backup. It must have it before the successor wins, or it could not continue if this
     /// replica and the successor both failed.
-    FollowSent(PeerId),
+    Follow(PeerId),
     /// The successor may claim.
-    HandoverSent,
+    Handover,
 }
 
 impl Primary {
@@ -40,7 +41,7 @@ impl Primary {
     /// If this returns true, the primary executes and releases nothing unless it wins the next election.
     pub fn hand_over(&mut self, now: HostTime, icount: Icount, time: VirtTime, to: Option<PeerId>) -> bool {
         let successor = self.choose_successor(to);
-        self.begin_handover(now, icount, time, successor, Stage::HandoverSent)
+        self.begin_handover(now, icount, time, successor, Stage::Handover)
     }
 
     /// Like [`Self::hand_over`], and this replica and `other` become backups of `to`. The machine must be at a step
@@ -55,7 +56,7 @@ impl Primary {
     ) -> bool {
         let successor = self.choose_successor(Some(to));
         let other = other.filter(|other| self.backups().any(|backup| backup == other.id));
-        self.begin_handover(now, icount, time, successor, Stage::RequestSent { other })
+        self.begin_handover(now, icount, time, successor, Stage::Request { other })
     }
 
     /// Creates the primary that a backup becomes after it has won `generation` (the failover number) and replayed its
@@ -113,10 +114,10 @@ impl Primary {
             let generation = self.generation;
             let last = self.lsn;
             let message = match stage {
-                Stage::RequestSent { other } => {
+                Stage::Request { other } => {
                     Message::ExchangeRequest { generation, last, other: other.map(|other| other.link) }
                 }
-                Stage::FollowSent(_) | Stage::HandoverSent => Message::Handover { generation, last },
+                Stage::Follow(_) | Stage::Handover => Message::Handover { generation, last },
             };
             self.drop_joining_backup(JoinFailure::NoLongerPrimary);
             self.remove_peers(|peer| peer.id == to);
@@ -133,7 +134,7 @@ impl Primary {
     /// Passes the offer on to the other backup. Without one, tells the successor to take over.
     pub(super) fn handle_exchange_offer(&mut self, successor: Successor, counts_other: bool) {
         let State::HandingOver(handover) = &mut self.state else { return };
-        let Stage::RequestSent { other } = handover.stage else { return };
+        let Stage::Request { other } = handover.stage else { return };
         if successor.id != handover.to {
             return;
         }
@@ -141,11 +142,11 @@ impl Primary {
         let last = self.lsn;
         let follower = other.filter(|other| counts_other && self.peers.iter().any(|peer| peer.id == other.id));
         if let Some(LinkedBackup { id, link }) = follower {
-            handover.stage = Stage::FollowSent(id);
+            handover.stage = Stage::Follow(id);
             self.messages
                 .push_back((id, Message::Follow { generation, last, link, successor: successor.identity.clone() }));
         } else {
-            handover.stage = Stage::HandoverSent;
+            handover.stage = Stage::Handover;
             self.messages.push_back((successor.id, Message::Handover { generation, last }));
         }
         self.commands.push_back(PrimaryCommand::ExpectSuccessor(successor.identity.clone()));
@@ -154,7 +155,7 @@ impl Primary {
 
     pub(super) fn awaited_follower(&self) -> Option<PeerId> {
         match self.state {
-            State::HandingOver(PendingHandover { stage: Stage::FollowSent(id), .. }) => Some(id),
+            State::HandingOver(PendingHandover { stage: Stage::Follow(id), .. }) => Some(id),
             _ => None,
         }
     }
@@ -164,7 +165,7 @@ impl Primary {
         if self.awaited_follower() == Some(follower)
             && let State::HandingOver(handover) = &mut self.state
         {
-            handover.stage = Stage::HandoverSent;
+            handover.stage = Stage::Handover;
             self.messages.push_back((handover.to, Message::Handover { generation: self.generation, last: self.lsn }));
         }
     }
