@@ -167,6 +167,8 @@ TEST(page_that_is_moved_back_overwrites_no_later_copy) {
 }
 
 TEST(parent_learns_the_peak_resident_size) {
+    // The library OS makes 16 such measurements in a second, and the earlier tests may have used them up.
+    sleep(1);
     for (int unmaps = 0; unmaps < 2; unmaps++) {
         struct rusage usage;
         pid_t child = CHILD(char *data = memset(map_private(48 * MIB), 1, 48 * MIB); if (unmaps) OK(munmap(data, 48 * MIB)));

@@ -269,6 +269,9 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
         write("vm.toml", &spec);
         let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address, &[]);
         for host in &workload.hosts[..2] {
+            // A new backup learns the strategy from the log, which it replays a moment after it has joined.
+            let strategy = cluster.info(workload.hosts[2]).spec.protection.strategy().with_defaults();
+            eventually("the replica has the strategy", || (cluster.status(*host).strategy == strategy).then_some(()));
             let mut replica_spec = json!(cluster.replica(*host, "vm").spec().expect("load the specification"));
             // The daemon replaces these paths by its own.
             for (key, cell) in rows.iter().filter(|(key, _)| !["history.dir", "machine.native.overlay"].contains(key)) {
