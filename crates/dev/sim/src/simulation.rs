@@ -326,7 +326,11 @@ impl Simulation {
 
     /// Checks the final states of the remaining processes.
     fn check_termination(&self) -> Result<(), Failure> {
-        let hosts = self.hosts.iter().map(|host| FinalHostState { state: &host.state, peer: host.peer }).collect();
+        let mut hosts = Vec::new();
+        for host in &self.hosts {
+            let has_only_hung_disk = host.disk.has_hung && host.disk.busy && self.plan.has_no_sound_host();
+            hosts.push(FinalHostState { state: &host.state, peer: host.peer, has_only_hung_disk });
+        }
         // A later process on the same host does not inherit the claim.
         let holder = self.store.newest_holder().filter(|holder| self.is_current(*holder));
         FinalState { hosts, holder: holder.map(|holder| holder.host) }.check()

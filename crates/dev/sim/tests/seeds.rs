@@ -189,3 +189,11 @@ fn dismissal_does_not_bind_a_backup_that_has_already_won() {
     let plan = Plan::from_seed(257_559_162, None, None);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
 }
+
+#[test]
+fn winner_whose_disk_hangs_waits_for_it_if_both_disks_are_broken() {
+    let plan = Plan::from_seed(299_931_851, None, None);
+    let report = run(&plan, &BootedGuest::boot(), true);
+    assert!(plan.to_string().contains("hangs") && report.timeline.contains("HandingOver(Disk"), "{plan}");
+    assert_eq!(report.violation, None, "{plan}");
+}

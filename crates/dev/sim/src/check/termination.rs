@@ -104,6 +104,8 @@ pub(crate) struct FinalHostState<'a> {
     pub(crate) state: &'a ProcessState,
     /// The host's most recent peer.
     pub(crate) peer: Option<HostId>,
+    /// The host's disk hangs, and no host of the deployment is without a fault.
+    pub(crate) has_only_hung_disk: bool,
 }
 
 /// State of the deployment at the end of a run.
@@ -125,6 +127,8 @@ impl FinalState<'_> {
             }
             (ProcessState::Running(Role::Unprotected), None) => Ok(()),
             (ProcessState::Running(Role::Primary), Some((other, Role::Backup))) if entry.peer == Some(other) => Ok(()),
+            // It waits for its disk and not for the protocol. It has every record, and finishes when the disk responds.
+            (ProcessState::Running(Role::Draining), None) if entry.has_only_hung_disk => Ok(()),
             (ProcessState::Running(role), _) => stuck(format!("{name} won the newest generation but has role {role}")),
             (ProcessState::Crashed, Some((other, role))) => {
                 stuck(format!("the primary {name} crashed but {} still has role {role}", HOST_NAMES[other]))
