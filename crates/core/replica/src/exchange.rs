@@ -9,7 +9,6 @@
 //! Invariant: nothing is given up before the last arrow. If a stage fails or times out, the primary continues with all its
 //! backups. After that arrow the successor has nothing left to replay, so only its claim separates it from serving.
 
-use crate::NextStep;
 use crate::active::Active;
 use crate::host_io::{Event, HandoverCause, HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
@@ -32,6 +31,8 @@ pub(crate) struct ExchangeAttempt {
     successor: PeerId,
     /// Whether the exchange must fail if the successor cannot reach the other backup.
     must_keep_other: bool,
+    /// How many backups the primary had when the attempt began.
+    backup_count: usize,
     stage: Stage,
     stage_began_at: HostTime,
 }
@@ -58,8 +59,8 @@ enum Stage {
 pub(crate) enum ExchangeProgress {
     /// The guest may run in this iteration.
     Running,
-    /// The guest must not run.
-    Stopped(NextStep),
+    /// The guest must not run. The pause times out at `deadline`.
+    Stopped { deadline: HostTime },
     /// The successor could not take over.
     Refused,
     /// The replicas have not reached the same state in time.
@@ -94,7 +95,14 @@ impl<M: Replayable> Active<M> {
         io.prepare_takeover(successor, other);
         let is_sound = other.is_some_and(|other| !self.protocol.would_lose_network(Some(other)));
         let must_keep_other = is_sound && matches!(cause, HandoverCause::Operator(_));
-        ExchangeAttempt { successor, must_keep_other, stage: Stage::Preparing { other }, stage_began_at: now }
+        let backup_count = self.protocol.backups().count();
+        ExchangeAttempt {
+            successor,
+            must_keep_other,
+            backup_count,
+            stage: Stage::Preparing { other },
+            stage_began_at: now,
+        }
     }
 
     pub(crate) fn advance_exchange(
@@ -121,7 +129,13 @@ impl<M: Replayable> Active<M> {
             }
             Stage::Paused { other, lsn } => {
                 let deadline = attempt.stage_began_at.after(self.max_exchange_pause());
-                if self.are_backups_level(io, now, lsn) && !self.handover.has_shared_requests() {
+                let is_level = self.are_backups_level(io, now, lsn);
+                // That call flushes the log, which can complete a join. The attempt then restarts with the new backup.
+                let has_new_backup = self.protocol.backups().count() > attempt.backup_count;
+                if has_new_backup {
+                    return ExchangeProgress::Stopped { deadline };
+                }
+                if is_level && !self.handover.has_shared_requests() {
                     let icount = self.machine.icount();
                     if self.protocol.exchange_roles(now, icount, self.machine.time(), attempt.successor, other) {
                         // Block queued I/O before the message is sent, because the backup may take over soon after it.
@@ -131,7 +145,7 @@ impl<M: Replayable> Active<M> {
                 } else if now >= deadline {
                     return ExchangeProgress::TimedOut;
                 }
-                ExchangeProgress::Stopped(self.finish_step(io, now, Some(deadline)))
+                ExchangeProgress::Stopped { deadline }
             }
         }
     }

@@ -173,7 +173,8 @@ impl<M: Replayable> Active<M> {
         self.handover.pending = Some(HandoverRequest { cause, method: Method::Exchange(attempt) });
         match progress {
             ExchangeProgress::Running => None,
-            ExchangeProgress::Stopped(next) => Some(next),
+            // This can restart the exchange, so the attempt must be stored before.
+            ExchangeProgress::Stopped { deadline } => Some(self.finish_step(io, now, Some(deadline))),
             // Clients gain more from a primary that they reach than from a backup.
             ExchangeProgress::TimedOut if cause == HandoverCause::Network => self.begin_exit(io, now, cause),
             ExchangeProgress::Refused | ExchangeProgress::TimedOut => {

@@ -197,3 +197,14 @@ fn winner_whose_disk_hangs_waits_for_it_if_both_disks_are_broken() {
     assert!(plan.to_string().contains("hangs") && report.timeline.contains("HandingOver(Disk"), "{plan}");
     assert_eq!(report.violation, None, "{plan}");
 }
+
+#[test]
+fn exchange_keeps_a_backup_that_joins_while_the_guest_is_paused() {
+    let booted_guest = BootedGuest::boot();
+    for seed in [500_007_888, 500_018_028] {
+        let plan = Plan::from_seed(seed, None, None).with_only_faults(&[0]);
+        let report = run(&plan, &booted_guest, false);
+        assert_eq!(report.violation, None, "{plan}");
+        assert_eq!(report.stats.exchanges, 2, "both replicas follow the successor: {plan}");
+    }
+}
