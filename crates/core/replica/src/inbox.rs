@@ -156,8 +156,7 @@ impl<M: Replayable> Active<M> {
 
     /// A backup that does not execute the log performs its disk requests only with a checkpoint.
     pub(crate) fn request_checkpoint_for_disks(&mut self, now: HostTime) {
-        let is_waiting = !self.inbox.completions.is_empty() && !self.protocol.admits_disk_completion();
-        let is_due = is_waiting || self.protocol.has_old_disk_requests(now);
+        let is_due = self.protocol.has_large_disk_backlog() || self.protocol.has_old_disk_requests(now);
         if is_due && !self.protocol.has_checkpoint_in_flight() {
             self.request_checkpoint();
         }

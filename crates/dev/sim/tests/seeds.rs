@@ -208,3 +208,14 @@ fn exchange_keeps_a_backup_that_joins_while_the_guest_is_paused() {
         assert_eq!(report.stats.exchanges, 2, "both replicas follow the successor: {plan}");
     }
 }
+
+#[test]
+fn execution_and_disk_backlog_together_keep_the_bound_on_replay() {
+    let booted_guest = BootedGuest::boot();
+    for seed in [500_005_811, 700_004_153, 700_118_630, 700_171_580] {
+        let plan = Plan::from_seed(seed, None, None).with_strategy(pollux_sim::StrategyKind::Checkpoint);
+        let report = run(&plan, &booted_guest, false);
+        assert_eq!(report.violation, None, "{plan}");
+        assert_eq!(report.stats.bounded_replays, 1, "{plan}");
+    }
+}

@@ -17,8 +17,10 @@ impl Primary {
         }
     }
 
+    /// Returns the disk backlog beyond which the guest waits. It has no part of [`Self::replay_allowance`], because a
+    /// takeover needs the time for the execution in addition to the time for the disk requests.
     fn disk_budget(&self) -> Duration {
-        self.replay_allowance().saturating_add(self.config.max_replay / 2)
+        self.config.max_replay / 2
     }
 
     /// Returns whether the guest may see another request to a replicated disk complete.
@@ -32,8 +34,16 @@ impl Primary {
     /// Checkpoints follow the guest's execution time, of which a guest that waits for its disk has little.
     #[must_use]
     pub fn has_old_disk_requests(&self, now: HostTime) -> bool {
-        let budget = self.disk_budget();
-        self.peers.iter().any(|peer| peer.replay.waiting_time(now) > budget)
+        let max_wait = self.replay_allowance().saturating_add(self.disk_budget());
+        self.peers.iter().any(|peer| peer.replay.waiting_time(now) > max_wait)
+    }
+
+    /// Returns whether a backup's disk backlog has used half of its budget. A checkpoint that begins now keeps a guest
+    /// with a long checkpoint interval from waiting for a disk that is fast enough.
+    #[must_use]
+    pub fn has_large_disk_backlog(&self) -> bool {
+        let threshold = self.disk_budget() / 2;
+        self.peers.iter().any(|peer| peer.replay.disk_time() > threshold)
     }
 
     /// Records that the guest sees a request to a replicated disk complete. Call this before the completion is logged.
