@@ -119,7 +119,7 @@ enum Command {
     Switchover(wait::WaitArgs),
     /// Move a replica to another host while the workload runs
     Migrate(protection::MigrateArgs),
-    /// Kill a replica and wait until the workload is protected again
+    /// Kill a replica, print the pause, and wait until the workload is protected again
     TestFailover(protection::TestFailoverArgs),
     /// Pull, build, import, check and list images
     #[command(subcommand)]

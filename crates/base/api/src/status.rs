@@ -239,7 +239,7 @@ pub struct LoggedEvent {
     pub subject: String,
     #[serde(flatten)]
     pub event: Event,
-    /// For an event `moved`, if a backup has taken over.
+    /// For the events `failed-over` and `switched-over`, if the new primary has measured the phases.
     pub takeover: Option<Takeover>,
 }
 
@@ -276,6 +276,15 @@ impl Takeover {
     #[must_use]
     pub fn gap_ns(&self) -> u64 {
         self.detect_ns + self.claim_ns + self.replay_ns + self.resume_ns
+    }
+}
+
+/// Writes the gap and its phases, such as `14.1 ms: detect 10.0 ms, claim 3.8 ms, replay 0.1 ms, resume 0.2 ms`.
+impl fmt::Display for Takeover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ms = |ns: u64| format!("{:.1} ms", ns as f64 / 1e6);
+        write!(f, "{}: detect {}, claim {}, ", ms(self.gap_ns()), ms(self.detect_ns), ms(self.claim_ns))?;
+        write!(f, "replay {}, resume {}", ms(self.replay_ns), ms(self.resume_ns))
     }
 }
 

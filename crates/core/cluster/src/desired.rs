@@ -435,8 +435,10 @@ pub enum EventKind {
     RecordRepaired,
     /// A second daemon has started with the name of a running one.
     HostCloned,
-    /// The primary is on another host, after a failover or a switchover.
-    Moved,
+    /// A backup has taken over, because the primary or its host has failed.
+    FailedOver,
+    /// The primary has handed over to a backup, for a switchover, a migration or a drain.
+    SwitchedOver,
     /// Clients cannot reach the primary, so it moves.
     Unreachable,
     /// A host was chosen for the backup.

@@ -490,7 +490,11 @@ impl Reconciler {
                 || view.hosts.contains_key(&workload.home) && view.must_leave(&workload.home, workload);
             observed.failovers = observed.failovers.saturating_add(u64::from(!is_requested));
             observed.is_pinned &= is_requested;
-            Some(Event::new(EventKind::Moved, format!("{name} has moved to {local_host} from {}", workload.home)))
+            let hosts = format!("from {} to {local_host}", workload.home);
+            Some(match is_requested {
+                true => Event::new(EventKind::SwitchedOver, format!("{name} has switched over {hosts}")),
+                false => Event::new(EventKind::FailedOver, format!("{name} has failed over {hosts}")),
+            })
         } else if workload.phase.start() != observed.phase.start() {
             Some(Event::new(EventKind::Started, format!("{name} runs on {local_host}")))
         } else if observed.phase.has_backup() && !workload.phase.has_backup() {

@@ -70,6 +70,14 @@ fn subject_type(event: &LoggedEvent) -> &'static str {
     if matches!(event.event.kind, HostCloned | HostDown | HostUp | StoreRestored) { "host" } else { "container" }
 }
 
+/// Returns the event's text, and for a takeover the pause and its phases.
+pub fn describe(event: &LoggedEvent) -> String {
+    match &event.takeover {
+        Some(takeover) => format!("{}, with a pause of {takeover}", event.event.text),
+        None => event.event.text.clone(),
+    }
+}
+
 impl Filter {
     fn matches(&self, event: &LoggedEvent) -> bool {
         match self {
@@ -123,13 +131,13 @@ pub fn run(args: &EventsArgs, global: &GlobalArgs) -> Result<()> {
         let docker_name = DOCKER_ACTIONS.iter().find(|(kind, _)| *kind == event.event.kind).map(|(_, action)| *action);
         let action = docker_name.or(own_name.as_str()).unwrap_or_default();
         let Some(format) = &format else {
-            let line = format!("{time} {} {action} {} ({})", subject_type(event), event.subject, event.event.text);
+            let line = format!("{time} {} {action} {} ({})", subject_type(event), event.subject, describe(event));
             return global.print(event, sanitize(&line));
         };
         let actor = json!({ "ID": event.subject, "Attributes": { "name": event.subject } });
         let fields = json!({
             "Type": subject_type(event), "Action": action, "Status": action, "ID": event.subject, "Actor": actor,
-            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": sanitize(&event.event.text),
+            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": sanitize(&describe(event)),
         });
         println!("{}", format.render(&fields)?);
         Ok(())

@@ -1,11 +1,14 @@
 //! The commands that change whether a workload has a backup, and where its replicas are.
 
+use super::events;
 use crate::global::GlobalArgs;
+use crate::output::sanitize;
 use crate::protection_args::StrategyArgs;
-use crate::wait::WaitArgs;
+use crate::wait::{self, WaitArgs};
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{HostName, ProtectionRequest, Side, Task};
+use pollux_api::{EventKind, HostName, LoggedEvent, ProtectionRequest, Side, Takeover, Task, WorkloadInfo};
+use serde::Serialize;
 
 #[derive(Args, Debug)]
 pub struct ProtectArgs {
@@ -62,7 +65,39 @@ pub fn migrate(args: &MigrateArgs, global: &GlobalArgs) -> Result<()> {
     args.wait.submit(global, |daemon| daemon.queue_task(&args.wait.name, &task))
 }
 
+/// The output of `test-failover --json`.
+#[derive(Serialize)]
+struct FailoverResult {
+    #[serde(flatten)]
+    workload: WorkloadInfo,
+    /// `None` if the event of the failover lacks its phases.
+    takeover: Option<Takeover>,
+}
+
 pub fn test_failover(args: &TestFailoverArgs, global: &GlobalArgs) -> Result<()> {
-    args.wait
-        .submit(global, |daemon| daemon.queue_task(&args.wait.name, &Task::Kill { side: replica_side(args.backup) }))
+    let name = &args.wait.name;
+    let task = Task::Kill { side: replica_side(args.backup) };
+    if args.backup || args.wait.no_wait {
+        return args.wait.submit(global, |daemon| daemon.queue_task(name, &task));
+    }
+    let client = global.workload(name)?;
+    let daemon = client.daemon()?;
+    let last_event = daemon.events(0)?.last().map_or(0, |event| event.number);
+    let job = wait::for_job(daemon, daemon.queue_task(name, &task)?)?;
+    let workload = job.workload.map_or_else(|| client.info(), Ok)?.with_hidden_env();
+    let is_failover = |event: &LoggedEvent| event.subject == *name && event.event.kind == EventKind::FailedOver;
+    let failover = daemon.events(last_event)?.into_iter().find(is_failover);
+    let takeover = failover.as_ref().and_then(|event| event.takeover);
+    if takeover.is_none() {
+        tracing::warn!("the cluster's events do not have the pause of this failover");
+    }
+    if global.json {
+        return global.print(&FailoverResult { workload, takeover }, "");
+    }
+    if let Some(event) = &failover {
+        println!("{}", sanitize(&events::describe(event)));
+        let timeout = workload.spec.protection.failure_timeout;
+        tracing::info!("if a host loses power, `detect` takes at least the failure timeout of {timeout}");
+    }
+    wait::print(global, &workload)
 }

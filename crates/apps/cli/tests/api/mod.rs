@@ -1,8 +1,9 @@
 //! The HTTP API on TCP: `access` checks who may do what, `operations` jobs, events and the remote command line,
-//! `monitoring` the metrics, and `dashboard` the page in a browser.
+//! `events` the reports of a failover, `monitoring` the metrics, and `dashboard` the page in a browser.
 
 mod access;
 mod dashboard;
+mod events;
 mod monitoring;
 mod operations;
 

@@ -89,17 +89,18 @@ fn workloads_are_listed_described_signalled_and_removed_as_with_docker() {
     );
     run_script(&cluster, "done", "--restart no --no-protect", "until [ -e /go ]; do sleep 0.05; done; exit 3");
     let mut waiter = start(&cluster, 2, "wait", "wait done");
-    let events = start(&cluster, 2, "events", "events --since 1h -f container=vm -f event=moved --format {{.Action}}");
+    let events =
+        start(&cluster, 2, "events", "events --since 1h -f container=vm -f event=failed-over --format {{.Action}}");
     // The workload may exit before the command has its response.
     output_of(&cluster, 2, "exec done sh -c :>/go");
     waiter.expect_exit(0);
     assert_eq!(waiter.log(), "3\n");
     check_descriptions(&cluster, port);
     assert_eq!(run(&cluster, "events --until 0s -f container=done -f event=die --format {{.Action}}"), "die");
-    let moves = run(&cluster, "events --until 0s -f container=vm -f event=moved").lines().count();
+    let moves = run(&cluster, "events --until 0s -f container=vm -f event=failed-over").lines().count();
     fail_over(&cluster);
     check_descriptions(&cluster, port);
-    eventually("the event arrives", || (events.log() == "moved\n".repeat(moves + 1)).then_some(()));
+    eventually("the event arrives", || (events.log() == "failed-over\n".repeat(moves + 1)).then_some(()));
 
     let wait_for_log = |end: &str| eventually(end, || run(&cluster, "logs vm").ends_with(end).then_some(()));
     run(&cluster, "kill -s HUP vm");

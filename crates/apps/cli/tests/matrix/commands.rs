@@ -102,7 +102,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("protect", [KeepsPair(change_strategy); 2]),
     ("unprotect", [ChangesPair(unprotect); 2]),
     ("switchover", [ChangesPair(|s| moves_primary(s, "switchover vm", s.hosts[1])); 2]),
-    ("test-failover", [ChangesPair(|s| moves_primary(s, "test-failover vm", s.hosts[1])); 2]),
+    ("test-failover", [ChangesPair(test_failover); 2]),
     (
         "migrate",
         [ChangesPair(|s| moves_primary(s, &format!("migrate vm --to {}", host_name(s.hosts[2])), s.hosts[2])); 2],
@@ -362,7 +362,8 @@ fn events(s: &mut TestWorkload<'_>) {
     assert_eq!(s.json("events --until 0s -f event=create")["subject"], "vm");
     let kind = match s.scenario {
         Scenario::Fresh => "started",
-        Scenario::Failover | Scenario::Switchover => "moved",
+        Scenario::Failover => "failed-over",
+        Scenario::Switchover => "switched-over",
         Scenario::Reprotection => "backup-lost",
     };
     let events = || s.cluster.run_ok(s.hosts[2], &["--json", "events", "--until=0s"]);
@@ -432,6 +433,14 @@ fn unprotect(s: &mut TestWorkload<'_>) {
 fn moves_primary(s: &mut TestWorkload<'_>, args: &str, to: usize) {
     assert_eq!(s.json(args)["primary"], host_name(to));
     assert_eq!(s.wait_and_check()[0], to);
+}
+
+fn test_failover(s: &mut TestWorkload<'_>) {
+    let backup = s.hosts[1];
+    let result = s.json("test-failover vm");
+    assert_eq!(result["primary"], host_name(backup));
+    assert!(result["takeover"]["claim_ns"].as_u64() > Some(0), "{result}");
+    assert_eq!(s.wait_and_check()[0], backup);
 }
 
 fn drain(s: &mut TestWorkload<'_>) {

@@ -41,10 +41,9 @@ impl<S: Store> Daemon<S> {
                 let attached = Vec::from_iter(updated.state.attached.iter().map(records::volume_file));
                 updated.capacities.retain(|file, _| attached.contains(file));
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
-                    let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
                     if let Some(event) = event {
-                        self.log_event(name, &event, is_requested)?;
+                        self.log_event(name, &event)?;
                     }
                 }
                 return Ok(());
@@ -157,8 +156,9 @@ impl<S: Store> Daemon<S> {
     }
 
     /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
-    fn log_event(&mut self, name: &WorkloadName, event: &Event, is_requested: bool) -> Result<(), Error> {
-        let status = if event.kind == EventKind::Moved {
+    fn log_event(&mut self, name: &WorkloadName, event: &Event) -> Result<(), Error> {
+        let is_requested = event.kind == EventKind::SwitchedOver;
+        let status = if is_requested || event.kind == EventKind::FailedOver {
             self.replicas.get(name).and_then(|local| local.status.as_ref())
         } else {
             None
