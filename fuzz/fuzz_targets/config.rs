@@ -1,6 +1,6 @@
-//! Fuzzes parsing text that a user writes: a workload specification, the values of flags, an image's name and a subnet.
-//! Also fuzzes decoding a claim (a replica's primary-election record), which any process with access to the store may
-//! have written.
+//! Fuzzes parsing text that a user writes: a workload specification, the values of flags, an image's name, a subnet
+//! and a webhook's URL. Also fuzzes decoding a claim (a replica's primary-election record), which any process with
+//! access to the store may have written.
 //!
 //! Invariants for any text: no panic; a valid specification is within the machine's limits; a printed value parses as
 //! the same value. The source files of the switch and of the names are included unchanged.
@@ -108,5 +108,6 @@ fuzz_target!(|bytes: &[u8]| {
     spec_file(text.into());
     flag(text);
     image(text);
+    pollux_daemon::fuzz::webhook_url(text);
     switch(text);
 });

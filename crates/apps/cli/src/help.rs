@@ -12,7 +12,7 @@ const GROUPS: [(&str, &str); 6] = [
     ),
     ("Protection", "protect unprotect switchover migrate test-failover"),
     ("Resources", "image images pull rmi volume snapshot runner vm compose"),
-    ("Cluster", "cluster events api doctor"),
+    ("Cluster", "cluster events webhook api doctor"),
     ("Diagnosis", "observe debug"),
     ("Services", "serve demo completion"),
 ];
@@ -134,6 +134,9 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster store show", "read the claim", &["cluster store show db"]),
     ("cluster store forget", "release the claim", &["cluster store forget db"]),
     ("events", "read the events", &["events", "events --since 1h --until 0s --filter workload=db"]),
+    ("webhook set", "set the webhook", &["webhook set https://alerts.example.com/pollux", "webhook set -"]),
+    ("webhook show", "show the webhook", &["webhook show"]),
+    ("webhook rm", "remove the webhook", &["webhook rm"]),
     ("api listen", "serve the API", &["api listen 0.0.0.0:7878 --name host1.example.com"]),
     ("api close", "stop serving the API", &["api close"]),
     ("api token", "create a token", &["api token prometheus --role read", "api token alice --role admin -o context.toml"]),

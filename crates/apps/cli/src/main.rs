@@ -149,6 +149,9 @@ enum Command {
     Cluster(cluster::ClusterCommand),
     /// Follow the events of the cluster, or print the past ones
     Events(events::EventsArgs),
+    /// Post the events of the cluster to a URL
+    #[command(subcommand)]
+    Webhook(commands::webhook::WebhookCommand),
     /// Serve the HTTP API and the dashboard on TCP, and manage their tokens
     #[command(subcommand)]
     Api(api::ApiCommand),
@@ -298,6 +301,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
         Command::Runner(command) => runner::run(&command, global),
+        Command::Webhook(command) => commands::webhook::run(command, global),
         Command::Api(command) => api::run(command, global),
         Command::Completion { shell } => manual::completion(shell),
         Command::Manual { directory } => manual::manual(&directory),

@@ -7,6 +7,7 @@ use crate::store::authenticated::Authenticated;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, VOLUME_PREFIX, WorkloadRecord};
+use crate::store::webhook::{self, WebhookUrl};
 use pollux_api::Error;
 use pollux_cluster::{ClaimState, ClusterView, Reconciler, WorkloadName};
 use std::path::PathBuf;
@@ -27,7 +28,7 @@ pub struct StoreSummary {
 pub fn encrypt_record(key: &str, json: &[u8]) -> Vec<u8> {
     let encrypted = if key.starts_with("vms/") {
         serde_json::from_slice::<WorkloadRecord>(json).ok().and_then(|record| record.encode(&KEY).ok())
-    } else if key.starts_with(VOLUME_PREFIX) || key.starts_with(TOKEN_PREFIX) {
+    } else if key.starts_with(VOLUME_PREFIX) || key.starts_with(TOKEN_PREFIX) || key == webhook::KEY {
         let record = serde_json::from_slice::<serde_json::Value>(json).ok();
         record.and_then(|record| records::encode_encrypted(&KEY, key, &record).ok())
     } else {
@@ -66,7 +67,9 @@ pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Er
     }
     let ClusterRecords { hosts, workloads, volumes, reports, tokens } = &records;
     let events = events::list(store, 0)?;
-    let records = hosts.len() + workloads.len() + volumes.len() + reports.len() + tokens.len() + events.len();
+    let webhooks = usize::from(matches!(webhook::get(store, &KEY), Ok(Some(_))));
+    let records =
+        hosts.len() + workloads.len() + volumes.len() + reports.len() + tokens.len() + events.len() + webhooks;
     Ok(StoreSummary { records, files })
 }
 
@@ -102,4 +105,12 @@ pub fn upload(dir: &HostDir, archive: &[u8]) {
         upload.spec.validate_managed()?;
         upload.check_complete()
     });
+}
+
+/// Parses `text` as the URL of a webhook. Panics if its stored form would not parse, or if its origin has more than a host.
+pub fn webhook_url(text: &str) {
+    let Ok(url) = WebhookUrl::try_from(text.to_owned()) else { return };
+    let origin = url.origin();
+    assert!(!origin.contains(['@', '?', '#']) && origin.matches('/').count() == 2, "{origin}");
+    assert_eq!(WebhookUrl::try_from(String::from(url)).map(|stored| stored.origin()), Ok(origin));
 }

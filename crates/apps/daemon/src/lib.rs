@@ -19,6 +19,7 @@
 //! | `http` | the routes of the HTTP API, and the dashboard |
 //! | `requests` | what the requests of clients and of other daemons do |
 //! | `reconcile` | the loop that brings this host to the desired state |
+//! | `webhook` | the delivery of events to a webhook |
 //! | [`network`] | the gateway and the floating addresses |
 //! | `state` | what the loop shares with the other threads |
 //! | `host` | this host's configuration, files and processes |
@@ -34,6 +35,7 @@ mod reconcile;
 mod requests;
 mod state;
 mod store;
+mod webhook;
 
 pub use host::config::{Config, HostDir, HostMount, NetworkConfig};
 pub use host::members::{fetch_membership, trust_members};
@@ -139,6 +141,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     peers::serve(peers, handler)?;
     host::histories::spawn(dir.clone(), shared.space.clone())?;
     watch::watch_store(store.clone(), config.name.clone(), shared.clone())?;
+    webhook::spawn(config.name.clone(), store.clone(), key, shared.clone())?;
     let heartbeats = Heartbeats::start(config.name.clone(), dir.clone(), shared.clone())?;
     let network = network::Network::start(config.clone(), dir.clone())?;
     Daemon::new(config, dir, store, key, shared, network, heartbeats).run()

@@ -333,10 +333,11 @@ impl<S: Store> Daemon<S> {
         self.trust_error = error;
     }
 
-    /// Logs events for hosts that go down or come up. Only the live host whose name sorts first does this.
+    /// Logs events for hosts that go down or come up. Only the first host that was up before and after does this.
     fn log_host_changes(&mut self, previously_alive: &BTreeSet<HostName>) -> Result<(), Error> {
+        let first_host = self.alive.intersection(previously_alive).next();
         // A daemon that has just started sees every host for the first time.
-        if self.alive.first() != Some(&self.config.name) || self.started.elapsed() < HEARTBEAT_TIMEOUT {
+        if first_host != Some(&self.config.name) || self.started.elapsed() < HEARTBEAT_TIMEOUT {
             return Ok(());
         }
         let down = previously_alive.difference(&self.alive).map(|host| (host, EventKind::HostDown, "down"));

@@ -18,3 +18,4 @@ pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upload;
 mod volumes;
+mod webhook;

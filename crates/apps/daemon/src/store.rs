@@ -8,3 +8,4 @@ pub(crate) mod recovery;
 pub(crate) mod replica_id;
 pub(crate) mod sizes;
 pub(crate) mod volumes;
+pub(crate) mod webhook;

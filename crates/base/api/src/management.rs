@@ -1,4 +1,4 @@
-//! The types that only the HTTP API of a daemon uses: jobs, hosts as a list, tokens and the listener.
+//! The types that only the HTTP API of a daemon uses: jobs, hosts as a list, tokens, the listener and the webhook.
 
 use crate::error::Error;
 use crate::spec::Strategy;
@@ -173,4 +173,27 @@ pub struct ListenerInfo {
     pub url: Option<String>,
     /// The certificate of the cluster's CA, as PEM text.
     pub ca: String,
+}
+
+/// Where the cluster posts its events.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct WebhookSettings {
+    /// `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH][?QUERY]`, of at most 2,048 bytes. It cannot be read again.
+    pub url: String,
+}
+
+/// The cluster's webhook, without the parts of its URL that may be secret.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WebhookInfo {
+    /// `SCHEME://HOST[:PORT]` of the URL.
+    pub origin: String,
+    /// The host that posts the events.
+    pub sender: HostName,
+    /// The number of events that the receiver has not accepted yet.
+    pub pending: u64,
+    /// Why the last attempt has failed. `null` if it has succeeded.
+    pub error: Option<String>,
 }

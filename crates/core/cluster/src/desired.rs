@@ -462,6 +462,8 @@ pub enum EventKind {
     LimitReached,
     HostDown,
     HostUp,
+    /// An operator has set the cluster's webhook. It is the first event that a new webhook receives.
+    WebhookSet,
 }
 
 #[cfg(test)]

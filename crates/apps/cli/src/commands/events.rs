@@ -66,8 +66,12 @@ impl FromStr for Filter {
 
 /// Returns what the event is about, by Docker's name.
 fn subject_type(event: &LoggedEvent) -> &'static str {
-    use EventKind::{HostCloned, HostDown, HostUp, StoreRestored};
-    if matches!(event.event.kind, HostCloned | HostDown | HostUp | StoreRestored) { "host" } else { "container" }
+    use EventKind::{HostCloned, HostDown, HostUp, StoreRestored, WebhookSet};
+    if matches!(event.event.kind, HostCloned | HostDown | HostUp | StoreRestored | WebhookSet) {
+        "host"
+    } else {
+        "container"
+    }
 }
 
 /// Returns the event's text, and for a takeover the pause and its phases.

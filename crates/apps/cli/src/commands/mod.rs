@@ -39,5 +39,6 @@ mod trust;
 pub mod volume;
 mod volume_objects;
 mod volume_target;
+pub mod webhook;
 mod witness;
 pub mod workload;

@@ -25,7 +25,7 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 30] = [
+const EXEMPT_COMMANDS: &[&str] = &[
     "image",
     "images",
     "pull",
@@ -57,6 +57,7 @@ const EXEMPT_COMMANDS: [&str; 30] = [
     "completion",
     // These act on the daemon, or through the commands that have rows. The modules `api` and `images` test them.
     "api",
+    "webhook",
     "compose",
 ];
 

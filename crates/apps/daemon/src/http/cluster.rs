@@ -12,7 +12,9 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures_util::StreamExt;
-use pollux_api::{Check, Error, HostConnections, HostList, HostName, Job, JobState, LoggedEvent};
+use pollux_api::{
+    Check, Error, HostConnections, HostList, HostName, Job, JobState, LoggedEvent, WebhookInfo, WebhookSettings,
+};
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
@@ -29,6 +31,9 @@ routes! {
     delete "/v1/hosts/{host}/drain" => undo_drain,
     get "/v1/hosts/{host}/connections" => list_connections,
     get "/v1/events" => list_events,
+    get "/v1/webhook" => get_webhook,
+    put "/v1/webhook" => set_webhook,
+    delete "/v1/webhook" => remove_webhook,
     get "/v1/checks" => list_checks,
     get "/metrics" => get_metrics,
     get "/v1/jobs" => list_jobs,
@@ -141,6 +146,26 @@ async fn list_events(
     });
     let body = Body::from_stream(events.take_until(caller.revoked(app)));
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], body).into_response())
+}
+
+/// Show the webhook that receives the cluster's events.
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/webhook", tag = "cluster", responses((status = 200, description = "`null` if the cluster has none.", body = Option<WebhookInfo>))))]
+async fn get_webhook(State(app): State<App>) -> Reply<Option<WebhookInfo>> {
+    app.run(|handler| handler.webhook()).await.map(Json)
+}
+
+/// Post each later event to a URL, in order and at least once.
+///
+/// The events that an earlier URL has not accepted go to the new one.
+#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/webhook", tag = "cluster", request_body = WebhookSettings, responses((status = 200, description = "The store has the change.", body = WebhookInfo))))]
+async fn set_webhook(State(app): State<App>, Json(settings): Json<WebhookSettings>) -> Reply<WebhookInfo> {
+    app.run(move |handler| handler.set_webhook(settings)).await.map(Json)
+}
+
+/// Remove the webhook, and drop its pending events.
+#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/webhook", tag = "cluster", responses((status = 204, description = "Removed."))))]
+async fn remove_webhook(State(app): State<App>) -> Result<StatusCode, ApiError> {
+    app.run(|handler| handler.remove_webhook()).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Check the cluster, as `pollux doctor` does.

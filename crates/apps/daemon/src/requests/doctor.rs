@@ -101,6 +101,9 @@ impl<S: Store> Handler<S> {
         checks.extend(self.check_hosts(&view));
         checks.extend(check_cpus(&view));
         checks.extend(check_replica_versions(&self.dir));
+        if snapshot.error.is_none() {
+            checks.extend(self.check_webhook());
+        }
         if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
             checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
                 let hint = "give its daemon access to /dev/kvm, and restart the daemon";
@@ -175,6 +178,31 @@ impl<S: Store> Handler<S> {
             failed("store", CheckResult::Error, format!("its member {member} is down"), "bring it back")
         }));
         checks
+    }
+
+    /// Returns `None` if the cluster has no webhook.
+    fn check_webhook(&mut self) -> Option<Check> {
+        let name = "webhook";
+        let webhook = match self.webhook() {
+            Ok(webhook) => webhook?,
+            Err(error) => {
+                return Some(Check {
+                    name: name.into(),
+                    result: CheckResult::Error,
+                    detail: error.message,
+                    hint: error.hint,
+                });
+            }
+        };
+        Some(match webhook.error {
+            None => passed(name, format!("{} posts the events to {}", webhook.sender, webhook.origin)),
+            Some(cause) => failed(
+                name,
+                CheckResult::Warning,
+                format!("{} cannot post the events to {}: {cause}", webhook.sender, webhook.origin),
+                "check the receiver, or change the URL with `pollux webhook set`",
+            ),
+        })
     }
 
     /// Checks that each member is up, reachable from this host, and has no fault.

@@ -2,6 +2,7 @@
 
 use crate::store::records::{MAX_ATTEMPTS, Store, create, decode, now_ms, ok_or_warn, store_unavailable};
 use pollux_api::{Error, ErrorCode, LoggedEvent, Takeover};
+use pollux_arbiter::kv::Entry;
 use pollux_cluster::Event;
 
 /// How many events a store keeps.
@@ -17,6 +18,15 @@ const SHORT_RETENTION: Retention = Retention { min_events: 50, prune_interval: 5
 
 fn event_key(number: u64) -> String {
     format!("events/{number:012}")
+}
+
+fn last_number(entries: &[Entry]) -> u64 {
+    entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0)
+}
+
+/// The number of the newest event; 0 if there is none.
+pub(crate) fn newest_number(store: &mut impl Store) -> Result<u64, Error> {
+    Ok(last_number(&store.list("events/").map_err(store_unavailable)?.0))
 }
 
 /// The retained events with numbers above `after`, oldest first.
@@ -45,7 +55,7 @@ pub(crate) fn log_with_takeover(
 ) -> Result<(), Error> {
     tracing::info!("{}", event.text);
     let entries = store.list("events/").map_err(store_unavailable)?.0;
-    let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
+    let newest = last_number(&entries);
     let at_ms = now_ms();
     for number in (1..=MAX_ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
         if !create(

@@ -11,7 +11,7 @@ use crate::client::Connection;
 use crate::error::{Error, ErrorCode};
 use crate::management::{
     Applied, HostList, Job, JobState, ListenerInfo, ListenerSettings, NewToken, ProtectionRequest, RecoveryRequest,
-    TokenInfo,
+    TokenInfo, WebhookInfo, WebhookSettings,
 };
 use crate::request::{ReplicaRequest, Response, Side, Task};
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
@@ -312,6 +312,22 @@ impl DaemonClient {
     /// The events that the cluster still retains and whose sequence numbers are greater than `after`.
     pub fn events(&self, after: u64) -> Result<Vec<LoggedEvent>, Error> {
         self.get(&format!("/v1/events?after={after}"))
+    }
+
+    /// The cluster's webhook; `None` if it has none.
+    pub fn webhook(&self) -> Result<Option<WebhookInfo>, Error> {
+        self.get("/v1/webhook")
+    }
+
+    /// Makes the cluster post its events to a URL, instead of any earlier one. Fails with `InvalidSpec` if the URL
+    /// cannot be used.
+    pub fn set_webhook(&self, settings: &WebhookSettings) -> Result<WebhookInfo, Error> {
+        self.send("PUT", "/v1/webhook", json_body(settings)?)
+    }
+
+    /// Removes the cluster's webhook, and drops its pending events. Fails with `NotFound` if there is none.
+    pub fn remove_webhook(&self) -> Result<(), Error> {
+        self.delete("/v1/webhook")
     }
 
     /// Checks the cluster.
