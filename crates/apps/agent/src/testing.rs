@@ -52,6 +52,8 @@ fn host(name: &str) -> HostInfo {
         cpus: None,
         unpromised_bytes: None,
         workloads: Vec::new(),
+        joining: Vec::new(),
+        publish_address: None,
         if_lost: Default::default(),
         api_url: None,
     }

@@ -12,7 +12,7 @@ const GROUPS: [(&str, &str); 6] = [
     ),
     ("Protection", "protect unprotect switchover migrate test-failover"),
     ("Resources", "image images pull rmi volume snapshot runner vm compose"),
-    ("Cluster", "cluster events webhook api doctor"),
+    ("Cluster", "cluster dashboard events webhook api doctor"),
     ("Diagnosis", "observe debug"),
     ("Services", "serve demo completion"),
 ];
@@ -133,6 +133,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster store init", "initialise the store", &["cluster store init /var/lib/pollux/witness"]),
     ("cluster store show", "read the claim", &["cluster store show db"]),
     ("cluster store forget", "release the claim", &["cluster store forget db"]),
+    ("dashboard", "create a link", &["dashboard", "dashboard --role read --expires 30d"]),
     ("events", "read the events", &["events", "events --since 1h --until 0s --filter workload=db"]),
     ("webhook set", "set the webhook", &["webhook set https://alerts.example.com/pollux", "webhook set -"]),
     ("webhook show", "show the webhook", &["webhook show"]),

@@ -147,6 +147,10 @@ enum Command {
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Print a link that signs in to the dashboard
+    ///
+    /// If the daemon does not listen on TCP yet, it does so from now on, on 127.0.0.1 only.
+    Dashboard(commands::dashboard::DashboardArgs),
     /// Follow the events of the cluster, or print the past ones
     Events(events::EventsArgs),
     /// Post the events of the cluster to a URL
@@ -287,6 +291,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Ps(args) => list::ps(&args, global),
         Command::Stats(args) => stats::run(&args, global),
         Command::Port(args) => inspect::port(&args, global),
+        Command::Dashboard(args) => commands::dashboard::run(&args, global),
         Command::Events(args) => events::run(&args, global),
         Command::Images(args) => image_cache::list(args, global),
         Command::Pull(args) => image_cache::pull(&args, global),

@@ -22,6 +22,8 @@ const workloadPath = (name) => `workloads/${encodeURIComponent(name)}`;
 const state = {
   role: null, cluster: null, workloads: [], volumes: [], jobs: [], events: [], samples: new Map(), log: "",
   selected: null,
+  // The events that have arrived since the last refresh has started. The page shows no event that is newer than its hosts.
+  newEvents: [],
   // When the daemon last read the store, by this page's clock.
   readAt: 0,
   // Why the last refresh has failed, and why the last action has.
@@ -32,6 +34,8 @@ const state = {
 // Each aborts a stream, which its loop then opens again.
 const streams = { events: new AbortController(), log: new AbortController() };
 let confirmed = null;
+let lastRefresh = Promise.resolve();
+let isRefreshQueued = false;
 
 function render() {
   const [isSignedIn, log] = [Boolean(token.get()), element("log")];
@@ -46,7 +50,7 @@ function render() {
 function signOut(reason) {
   token.clear();
   Object.values(streams).forEach((own) => own.abort());
-  Object.assign(state, { role: null, cluster: null, workloads: [], volumes: [], events: [], log: "", fault: null, error: null });
+  Object.assign(state, { role: null, cluster: null, workloads: [], volumes: [], events: [], newEvents: [], log: "", fault: null, error: null });
   element("login-error").textContent = reason;
   render();
   element("token").focus();
@@ -57,10 +61,27 @@ function select(name) {
   streams.log.abort();
 }
 
-async function refresh() {
+// Reads the cluster, and renders it. Refreshes never overlap, so an older response cannot replace a newer one.
+function refresh() {
+  if (!isRefreshQueued) {
+    isRefreshQueued = true;
+    lastRefresh = lastRefresh.then(async () => {
+      isRefreshQueued = false;
+      if (token.get()) await readCluster();
+    });
+  }
+  return lastRefresh.then(render);
+}
+
+async function readCluster() {
   try {
     state.role ??= await call("GET", "role");
-    const [cluster, workloads, jobs] = [await call("GET", "hosts"), await call("GET", "workloads"), await call("GET", "jobs")];
+    const eventCount = state.newEvents.length;
+    // The hosts are read last, so that a host from which a workload has failed over is not shown as up.
+    const workloads = await call("GET", "workloads");
+    const jobs = await call("GET", "jobs");
+    const cluster = await call("GET", "hosts");
+    state.events = [...state.events, ...state.newEvents.splice(0, eventCount)].slice(-MAX_EVENTS);
     const [before, after] = [state.workloads, workloads].map((all) => all.find((own) => own.name === state.selected));
     // A stream from a host that has lost power would stay open.
     if (before?.primary !== after?.primary || before?.restarts !== after?.restarts) streams.log.abort();
@@ -71,7 +92,7 @@ async function refresh() {
     }
     Object.assign(state, { cluster, workloads, jobs, fault: null, readAt: performance.now() - cluster.age_ms });
   } catch (error) {
-    if (error.code === "unauthenticated") return signOut("The cluster does not know this token.");
+    if (error.code === "unauthenticated") return signOut("The cluster does not know this token, or it has expired.");
     state.fault = error.message;
   }
 }
@@ -107,8 +128,10 @@ async function readVolumes() {
 
 function readEvents() {
   streams.events = new AbortController();
-  return followEvents(state.events.at(-1)?.number ?? 0, streams.events.signal, (event) => {
-    state.events = [...state.events, event].slice(-MAX_EVENTS);
+  const newest = state.newEvents.at(-1) ?? state.events.at(-1);
+  return followEvents(newest?.number ?? 0, streams.events.signal, (event) => {
+    state.newEvents.push(event);
+    refresh();
   });
 }
 
@@ -159,6 +182,10 @@ const actions = {
   "test-failover": (name) => ask("Test failover", `of ${name}`,
     `The process on ${placement(name).primary} is killed without warning, and the backup takes over. The workload is unprotected until it has a new backup.`,
     "POST", `${workloadPath(name)}/test-failover`),
+  start: (name) => ask("Start", name, "The workload starts with the data in its volumes.", "POST", `${workloadPath(name)}/start`),
+  stop: (name) => ask("Stop", name,
+    "The workload shuts down. Its connections end and its memory is lost. Its volumes stay.",
+    "POST", `${workloadPath(name)}/stop`),
   drain: (host) => ask("Drain", host, "All replicas move to other hosts while the workloads run.", "PUT", drainPath(host)),
   "undo-drain": (host) => ask("Undo drain", `of ${host}`, "The host accepts replicas again.", "DELETE", drainPath(host)),
   cancel: (id) => ask("Cancel job", id, "The cluster withdraws the job's request.", "POST", `jobs/${id}/cancel`),
@@ -186,16 +213,22 @@ element("login").addEventListener("submit", (event) => {
   event.preventDefault();
   token.set(element("token").value.trim());
   element("token").value = "";
-  refresh().then(render);
+  refresh();
 });
 
 // A token in the fragment reaches no server, and is removed from the history at once.
-const linkedToken = new URLSearchParams(location.hash.slice(1)).get("token");
-if (linkedToken) {
+function signInFromLink() {
+  const linkedToken = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (!linkedToken) return;
   token.set(linkedToken);
+  state.role = null;
   history.replaceState(null, "", location.pathname);
 }
+
+signInFromLink();
+// A link that is pasted into an open page does not load it again.
+addEventListener("hashchange", signInFromLink);
 if (localStorage.getItem("pollux-theme")) document.documentElement.dataset.theme = localStorage.getItem("pollux-theme");
 render();
-[() => refresh().then(render), sampleAll, readVolumes, readEvents, readLog].forEach(repeat);
+[refresh, sampleAll, readVolumes, readEvents, readLog].forEach(repeat);
 setInterval(render, INTERVAL_MS / 2);

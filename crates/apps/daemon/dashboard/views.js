@@ -4,13 +4,17 @@ const SVG_TAGS = new Set(["svg", "rect", "polygon", "polyline"]);
 const TONES = {
   protected: "good", up: "good", protecting: "busy", starting: "busy", stopping: "busy", draining: "warn",
   degraded: "warn", unprotected: "warn", restarting: "warn", blocked: "bad", down: "bad", stopped: "muted",
-  "crash-loop": "bad", faulty: "bad",
+  "crash-loop": "bad", faulty: "bad", suspect: "bad",
 };
 const EVENT_TONES = {
   "host-down": "bad", "start-failed": "bad", "task-failed": "bad", "change-failed": "bad", finding: "bad",
-  restarted: "warn",
+  restarted: "warn", "failed-over": "warn",
 };
 const PHASES = ["detect", "claim", "replay", "resume"];
+// What is wrong with a host in each state.
+const HOST_TROUBLE = { down: "is down", suspect: "does not respond", faulty: "is faulty" };
+// The banner names this many workloads, so that the summary stays on the first screen.
+const MAX_BANNER_WORKLOADS = 3;
 // As in the alert PolluxHostSpaceLow.
 const LOW_SPACE_BYTES = 2 ** 30;
 // Older data is marked as such.
@@ -91,6 +95,46 @@ export function session(state) {
   ];
 }
 
+const isLost = (host) => ["down", "suspect"].includes(host.state);
+
+// Whether a workload is in another state than an operator has asked for, and not just on its way there.
+function isInTrouble(workload) {
+  if (workload.state === "unprotected") return workload.spec.protection.enabled === true;
+  return ["degraded", "blocked", "restarting", "crash-loop", "down"].includes(workload.state);
+}
+
+function banner(state) {
+  const hosts = state.cluster?.hosts.filter((own) => own.state in HOST_TROUBLE) ?? [];
+  const troubled = state.workloads.filter(isInTrouble);
+  if (hosts.length === 0 && troubled.length === 0) return null;
+  const unnamed = troubled.length - MAX_BANNER_WORKLOADS;
+  const isBad = hosts.length > 0 || troubled.some((workload) => TONES[workload.state] === "bad");
+  return h("div", { id: "trouble", class: `notice ${isBad ? "bad" : "warn"}` },
+    hosts.length > 0 && h("p", {}, h("strong", {}, hosts.map((own) => `${own.name} ${HOST_TROUBLE[own.state]}. `))),
+    troubled.slice(0, MAX_BANNER_WORKLOADS).map((workload) => h("p", { class: "one-line" }, h("strong", {}, workload.name), ` · ${workload.state}: ${workload.cause}`)),
+    unnamed > 0 && h("p", {}, `And ${unnamed} more; see below.`));
+}
+
+function summary(state) {
+  const tile = (name, label, tone, value, note) =>
+    h("div", { class: "card", "data-summary": name }, h("p", { class: "muted" }, label), h("strong", { class: tone }, value), note && h("small", { class: "muted" }, note));
+  const hosts = state.cluster.hosts;
+  const up = hosts.filter((own) => !(own.state in HOST_TROUBLE)).length;
+  const wanted = state.workloads.filter((workload) => workload.desired === "running");
+  const running = wanted.filter((workload) => workload.primary).length;
+  const safe = wanted.filter((workload) => workload.state === "protected").length;
+  const stopped = state.workloads.length - wanted.length;
+  const tone = (count, otherwise) => (wanted.length === 0 ? "muted" : count === wanted.length ? "good" : otherwise);
+  const failover = state.events.findLast((own) => own.kind === "failed-over");
+  return h("section", { id: "summary", "aria-label": "Summary" },
+    tile("hosts", "Hosts up", up === hosts.length ? "good" : "bad", `${up} of ${hosts.length}`),
+    tile("running", "Running", tone(running, "bad"), `${running} of ${wanted.length}`, stopped > 0 && `${stopped} stopped`),
+    tile("protected", "Protected", tone(safe, "warn"), `${safe} of ${wanted.length}`),
+    h("div", { class: "card", "data-summary": "failover" },
+      h("p", { class: "muted" }, "Latest failover", failover && `, ${age(Math.max(0, Date.now() - failover.at_ms))} ago`),
+      failover ? [h("p", {}, failover.text), failover.takeover && phases(failover.takeover)] : h("p", {}, "None in the recent events.")));
+}
+
 function notices(state) {
   const notice = (tone, ...children) => h("p", { class: `notice ${tone}` }, children);
   const others = state.cluster?.hosts.filter((host) => host.name !== state.cluster.local && host.api_url?.startsWith("https://")) ?? [];
@@ -102,6 +146,7 @@ function notices(state) {
     state.fault && notice("bad", `${state.cluster?.local ?? "This host"}: ${state.fault}. This page shows the last known state.`,
       links.length > 0 && [" Other hosts have the dashboard too: ", links, "."]),
     !state.fault && state.cluster?.stale && notice("bad", `The store does not work, so no failover can be decided: ${state.cluster.stale}`),
+    banner(state),
     state.error && h("div", { class: "notice bad row" },
       h("p", {}, state.error.message, state.error.hint && [". Hint: ", withCode(state.error.hint)]),
       h("button", { type: "button", class: "end", "data-action": "clear-error" }, "Close")),
@@ -114,6 +159,7 @@ function ifLost({ if_lost: loss }) {
     loss.stops.length > 0 && h("span", { class: "bad" }, `Stops: ${list(loss.stops)}. `),
     loss.fails_over.length > 0 && `Fails over: ${list(loss.fails_over)}. `,
     loss.loses_backup.length > 0 && `Needs a new backup: ${list(loss.loses_backup)}. `,
+    loss.loses_clients.length > 0 && `Clients that dial this host get no reply: ${list(loss.loses_clients)}. `,
   ].filter(Boolean);
   return [h("span", { class: "muted" }, "If it failed now"), h("br", {}), effects.length > 0 ? effects : "No workload is affected."];
 }
@@ -124,18 +170,31 @@ function space({ unpromised_bytes: bytes }) {
   return h("small", { class: `space ${tone}` }, `${size(bytes)} free for new or growing volumes`);
 }
 
+// Returns nothing for a replica that has been replaced, and that its host still reports.
+function replicaRole(own, workload) {
+  if (workload.primary === own.name) return "primary";
+  if (workload.backups.includes(own.name)) return "backup";
+  if (own.joining.includes(workload.name) && !isLost(own)) return "joining";
+}
+
+function outlook(own) {
+  if (own.state === "down") return h("span", { class: "bad" }, "Its daemon sends no heartbeats.");
+  if (own.state === "suspect") return h("span", { class: "bad" }, "A workload has failed over from it, and it has not reported since.");
+  return ifLost(own);
+}
+
 function host(state, own) {
-  const role = (workload) => (workload.primary === own.name ? "primary" : workload.backups.includes(own.name) ? "backup" : "joining");
-  const replicas = state.workloads.filter((workload) => role(workload) !== "joining" || own.workloads.includes(workload.name));
+  const role = (workload) => replicaRole(own, workload);
+  const replicas = state.workloads.filter(role);
   const action = own.state === "draining" ? ["Undo drain", "undo-drain"] : ["Drain", "drain"];
   return h("li", { class: `card host ${own.state}`, "data-host": own.name },
     h("div", { class: "row" }, h("h3", {}, own.name), badge(own.state),
-      h("span", { class: "end" }, button(state, ...action, own.name, own.state === "down" && "The host is down."))),
+      h("span", { class: "end" }, button(state, ...action, own.name, isLost(own) && `The host ${HOST_TROUBLE[own.state]}.`))),
     h("small", { class: "muted" }, [own.address, own.rack && `rack ${own.rack}`, !own.compatible && "incompatible version"].filter(Boolean).join(" · ")),
     ...(own.fault ? [h("p", { class: "bad" }, `It is faulty: ${own.fault}.`)] : []),
-    space(own),
+    !isLost(own) && space(own),
     h("ul", { class: "row" }, replicas.map((workload) => h("li", { class: `replica ${role(workload)}` }, `${workload.name} · ${role(workload)}`))),
-    h("p", { class: "if-lost" }, own.state === "down" ? h("span", { class: "bad" }, "Its daemon sends no heartbeats.") : ifLost(own)));
+    h("p", { class: "if-lost" }, outlook(own)));
 }
 
 // The newest sample of a workload's primary, unless it is old.
@@ -157,14 +216,38 @@ function restorePoint(workload, sample) {
   return `${age(Math.max(0, Date.now() - takenAt))} ago`;
 }
 
+// Returns where clients connect: a `label` for the table, and a `detail` with the addresses.
+function endpoints(state, workload) {
+  const hosts = state.cluster.hosts.filter((own) => !isLost(own) && own.state !== "draining");
+  const ipOf = ({ publish_address: ip, address }) => (ip ? (ip.includes(":") ? `[${ip}]` : ip) : address.replace(/:\d+$/, ""));
+  const published = (workload.spec.ports ?? []).map((text) => {
+    const [, ip, port, guestPort, protocol] = text.match(/^(.*):(\d+):(\d+)(\/udp)?/);
+    const isOnAll = ["0.0.0.0", "[::]"].includes(ip);
+    const addresses = (isOnAll ? hosts.map(ipOf) : [ip]).map((own) => `${own}:${port}`);
+    return {
+      label: `${isOnAll ? "any host" : ip}:${port}${protocol ?? ""}`,
+      detail: `Port ${guestPort}${protocol ?? ""} at ${list(addresses) || "no host"}`,
+    };
+  });
+  const floating = (workload.spec.net ?? []).filter((net) => net.ip && !net.cluster).map((net) => net.ip.split("/")[0]);
+  return [...floating.map((ip) => ({ label: ip, detail: `All ports at the floating address ${ip}` })), ...published];
+}
+
+// A range of ports is one entry for each port, so long lists are cut.
+function firstOf(items, count, view) {
+  return [items.slice(0, count).map(view), items.length > count && h("div", { class: "muted" }, `and ${items.length - count} more`)];
+}
+
 function workloadRow(state, workload) {
   const [sample, isSelected] = [newest(state, workload.name), workload.name === state.selected];
   const select = { type: "button", class: "link", "data-action": "select", "data-subject": workload.name, "aria-current": isSelected };
+  const addresses = endpoints(state, workload);
   const cells = {
+    "Clients connect to": addresses.length > 0 ? firstOf(addresses, 2, (own) => h("div", {}, own.label)) : "–",
     Primary: workload.primary ?? "–", Backup: list(workload.backups) || "–", Failovers: workload.failovers,
     CPU: percentage(sample?.cpu), Memory: size(sample?.status.usage.memory_bytes),
     Lag: duration(sample?.lag), "Output delay": duration(sample?.delay),
-    "Restore point": restorePoint(workload, sample), Address: workload.address ?? "–",
+    "Restore point": restorePoint(workload, sample),
   };
   return h("tr", { class: isSelected ? "selected" : null, "data-workload": workload.name },
     h("th", { scope: "row" }, h("button", select, workload.name)),
@@ -180,14 +263,15 @@ function workloads(state) {
   if (state.workloads.length === 0) {
     return h("p", { class: "card muted" }, withCode("The cluster has no workloads. Start one with `pollux run -d IMAGE`."));
   }
-  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "CPU", "Memory", "Lag", "Output delay", "Restore point", "Address"];
+  const columns = ["Name", "State", "Clients connect to", "Primary", "Backup", "Failovers", "CPU", "Memory", "Lag", "Output delay", "Restore point"];
   return table(columns, state.workloads.map((workload) => workloadRow(state, workload)));
 }
 
-function volumeRow({ name, workload, targets, hosts, usage, missing_copies: missing }) {
+function volumeRow({ name, workload, targets, hosts, usage, size: limit, missing_copies: missing }) {
   const warning = missing > 0 && h("p", { class: "warn" }, `${missing} ${missing === 1 ? "copy" : "copies"} missing`);
-  const meter = usage && h("meter", { value: usage.used, max: usage.capacity, high: 0.9 * usage.capacity, "aria-label": `Use of ${name}` });
-  const cells = { Workload: workload ?? "–", Hosts: [list(hosts) || "–", warning], Used: [size(usage?.used), meter], Size: size(usage?.capacity), "On disk": size(usage?.on_disk) };
+  // The capacity of a volume without a limit is only what it has grown to.
+  const meter = limit != null && usage && h("meter", { value: usage.used, max: usage.capacity, high: 0.9 * usage.capacity, "aria-label": `Use of ${name}` });
+  const cells = { Workload: workload ?? "–", Hosts: [list(hosts) || "–", warning], Used: [size(usage?.used), meter], Size: limit == null ? "grows" : size(usage?.capacity), "On disk": size(usage?.on_disk) };
   return h("tr", { "data-volume": name },
     h("th", { scope: "row" }, name),
     h("td", {}, list(targets) || h("span", { class: "muted" }, "not mounted")),
@@ -220,10 +304,17 @@ function detail(state, workload) {
   const faults = [...(sample?.status.findings ?? []).map((text) => `Finding: ${text}`), ...(sample?.status.devices.net_faults ?? [])];
   const health = typeof workload.health === "string" ? workload.health : Object.keys(workload.health ?? {})[0];
   const facts = [workload.kind, workload.spec.machine.native?.image?.split("@")[0], workload.spec.protection.strategy, health, `${workload.restarts} restarts`];
+  const power = workload.desired === "running" ? ["Stop", "stop"] : ["Start", "start"];
   return section("detail", `Workload ${workload.name}`, h("div", { class: "card stack" },
     h("div", { class: "row" }, badge(workload.state), h("small", { class: "muted" }, facts.filter(Boolean).join(" · ")),
-      h("span", { class: "actions end" }, button(state, "Switch over", "switchover", workload.name, reason), button(state, "Test failover", "test-failover", workload.name, reason))),
+      h("span", { class: "actions end" },
+        button(state, "Switch over", "switchover", workload.name, reason),
+        button(state, "Test failover", "test-failover", workload.name, reason),
+        button(state, ...power, workload.name, workload.desired === "deleted" && "It is being removed."))),
     h("div", {}, diagnosis(workload), faults.map((text) => h("p", { class: "bad" }, text)), sample?.status.join && clone(sample.status.join)),
+    h("div", { class: "endpoints" },
+      firstOf(endpoints(state, workload), 6, (own) => h("div", {}, own.detail)),
+      workload.spec.net?.some((net) => net.cluster) && h("div", { class: "muted" }, `Other workloads reach it as ${workload.name} (${workload.address}).`)),
     h("div", { class: "charts" },
       chart("CPU", samples.map((own) => own.cpu), sample?.cpu, "Of one core", percentage),
       chart("Memory", samples.map((own) => own.status.usage.memory_bytes), sample?.status.usage.memory_bytes, "Last minute", size),
@@ -258,6 +349,7 @@ export function main(state) {
   const events = state.events.filter((own) => !["backup-requested", "task-done"].includes(own.kind)).toReversed();
   return [
     notices(state),
+    summary(state),
     section("hosts", "Hosts", h("ul", { class: "hosts" }, state.cluster.hosts.map((own) => host(state, own)))),
     section("workloads", "Workloads", workloads(state)),
     state.volumes.length > 0 && section("volumes", "Volumes", volumes(state)),

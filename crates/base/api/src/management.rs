@@ -105,6 +105,9 @@ pub struct HostLoss {
     /// The primary would continue, and get a new backup if a host is eligible.
     pub loses_backup: Vec<String>,
     pub stops: Vec<String>,
+    /// They would continue, but the clients that dial this host's published ports would get no reply.
+    #[serde(default)]
+    pub loses_clients: Vec<String>,
     /// Whether the store would fail too, and so decide no failover.
     pub stops_store: bool,
 }

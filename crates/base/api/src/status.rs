@@ -169,6 +169,13 @@ pub struct HostInfo {
     pub unpromised_bytes: Option<u64>,
     /// The workloads that have a replica process there.
     pub workloads: Vec<String>,
+    /// Those of them whose process is about to become a backup.
+    #[serde(default)]
+    pub joining: Vec<String>,
+    /// The only address on which it publishes ports, if it does not use all.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub publish_address: Option<std::net::IpAddr>,
     pub if_lost: HostLoss,
     /// Where its daemon serves the HTTP API and the dashboard, or did when it was last up.
     pub api_url: Option<String>,
@@ -179,7 +186,7 @@ impl HostInfo {
     #[must_use]
     pub fn is_up(&self) -> bool {
         match self.state {
-            HostState::Up | HostState::Draining => true,
+            HostState::Up | HostState::Draining | HostState::Suspect => true,
             HostState::Faulty => self.software.is_some(),
             HostState::Down => false,
         }
@@ -223,6 +230,8 @@ pub enum HostState {
     Draining,
     /// Its disk or its link does not work. Its replicas move to sound hosts.
     Faulty,
+    /// A workload has failed over from it, and its daemon has not reported since. Within seconds it is up or down.
+    Suspect,
     /// Its daemon has not reported for three seconds.
     Down,
 }

@@ -64,6 +64,9 @@ pub struct HostReport {
     pub guest_cpus: Vec<CpuFeatures>,
     /// The address of its gateway on the cluster network.
     pub gateway: Option<core::net::Ipv4Addr>,
+    /// The only address on which it publishes ports, if it does not use all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub publish_address: Option<core::net::IpAddr>,
     /// Whether the host could run a VM on KVM when its daemon started.
     pub has_kvm: bool,
     /// Whether the file system of the state directory is almost full.

@@ -259,6 +259,30 @@ impl ClusterView {
         hosts
     }
 
+    /// Returns whether `host` has probably failed: its report still has a primary from which a backup has taken over.
+    ///
+    /// A takeover needs a fraction of a second, and heartbeats expire only after seconds. A daemon that works corrects its
+    /// report at once. This is only shown to operators, and no decision depends on it.
+    #[must_use]
+    pub fn is_suspect(&self, host: &HostName) -> bool {
+        self.workloads.values().any(|workload| self.reports_lost_primary(host, workload))
+    }
+
+    fn reports_lost_primary(&self, host: &HostName, workload: &WorkloadState) -> bool {
+        let Some(replica) = self.replica(host, &workload.name) else { return false };
+        let ReplicaState::Primary { generation, .. } = replica.state else { return false };
+        let is_replaced = self.primary(&workload.name).is_some_and(|primary| primary.generation > generation);
+        // Its daemon has noticed the takeover.
+        if !is_replaced || replica.lacks_claim() {
+            return false;
+        }
+        // In a planned move, the report of the new primary may be the first to arrive.
+        let is_tested =
+            matches!(&workload.task, Some(Task { kind: TaskKind::TestFailover { from }, .. }) if from == host);
+        let has_handed_over = workload.has_handover_task() || self.backup_hosts(workload).contains(&host);
+        !is_tested && !has_handed_over
+    }
+
     /// Returns the host that ran `workload` last according to the store, and therefore has its newest disks.
     #[must_use]
     pub fn disk_host<'a>(&'a self, workload: &'a WorkloadState) -> &'a HostName {
@@ -272,5 +296,55 @@ impl ClusterView {
     pub fn with_current_number(&self, workload: &WorkloadState) -> WorkloadState {
         let reported = self.last_reports(&workload.name).map(|(_, replica)| replica.number);
         WorkloadState { last_number: reported.fold(workload.last_number, u64::max), ..workload.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::ReplicaFault;
+
+    fn host(name: &str) -> HostName {
+        HostName(name.into())
+    }
+
+    fn primary(generation: u64, backups: &[&str]) -> ReplicaReport {
+        let backups = backups.iter().map(|address| (*address).into()).collect();
+        let state = ReplicaState::Primary { generation, backups, slow_backups: Vec::new(), clone: None, failure: None };
+        ReplicaReport { state, ..ReplicaReport::default() }
+    }
+
+    /// Returns the suspects among the hosts `a` and `b`, which report these replicas of one workload.
+    fn suspects(replicas: [ReplicaReport; 2], task: Option<TaskKind>) -> String {
+        let name = WorkloadName("db".into());
+        let mut view = ClusterView::default();
+        for (host_name, replica) in ["a", "b"].into_iter().zip(replicas) {
+            let replicas = [(name.clone(), ReplicaReport { address: Some(host_name.into()), ..replica })].into();
+            view.hosts.insert(host(host_name), Host::default());
+            view.reports.insert(host(host_name), HostReport { replicas, ..HostReport::default() });
+            view.alive.insert(host(host_name));
+        }
+        let task = task.map(|kind| Task { number: 1, kind });
+        view.workloads.insert(name.clone(), WorkloadState { name, task, ..WorkloadState::default() });
+        view.index();
+        view.hosts.keys().filter(|host| view.is_suspect(host)).map(|host| &*host.0).collect()
+    }
+
+    #[test]
+    fn host_is_suspect_until_it_reports_the_loss_of_its_primary() {
+        let backup = ReplicaReport { state: ReplicaState::Backup { generation: 1 }, ..ReplicaReport::default() };
+        assert_eq!(suspects([primary(1, &["b"]), backup], None), "");
+        assert_eq!(suspects([primary(1, &["b"]), primary(2, &[])], None), "a");
+        assert_eq!(suspects([ReplicaReport::default(), primary(2, &[])], None), "");
+        let superseded = ReplicaReport { faults: [ReplicaFault::ClaimSuperseded].into(), ..primary(1, &["b"]) };
+        assert_eq!(suspects([superseded, primary(2, &[])], None), "");
+    }
+
+    #[test]
+    fn planned_move_makes_no_host_suspect() {
+        assert_eq!(suspects([primary(1, &["b"]), primary(2, &["a"])], None), "");
+        for task in [TaskKind::SwitchOver { from: host("a") }, TaskKind::TestFailover { from: host("a") }] {
+            assert_eq!(suspects([primary(1, &["b"]), primary(2, &[])], Some(task)), "");
+        }
     }
 }

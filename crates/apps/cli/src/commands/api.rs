@@ -6,10 +6,13 @@ use clap::{Args, Subcommand};
 use pollux_api::{Certificate, Error, ErrorCode, Interval, ListenerSettings, Remote, TokenInfo, TokenRole};
 use serde_json::json;
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Where a daemon listens unless the user chooses an address.
+pub const DEFAULT_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7878);
 
 #[derive(Subcommand, Debug)]
 pub enum ApiCommand {
@@ -45,7 +48,7 @@ pub enum ApiCommand {
 #[derive(Args, Debug)]
 pub struct ListenArgs {
     /// Where this host listens; 0.0.0.0 stands for all of its addresses
-    #[arg(value_name = "IP:PORT", default_value = "127.0.0.1:7878")]
+    #[arg(value_name = "IP:PORT", default_value_t = DEFAULT_ADDRESS)]
     address: SocketAddr,
     /// A DNS name or an IP address by which clients reach this host
     #[arg(long)]
@@ -75,9 +78,7 @@ pub fn run(command: ApiCommand, global: &GlobalArgs) -> Result<()> {
             daemon.close_listener().map(|()| global.print_message("the daemon serves only its Unix socket"))?
         }
         ApiCommand::Token { name, role, expires, output } => {
-            let expiry = expires.map(|lifetime| UNIX_EPOCH.elapsed().unwrap_or_default() + lifetime.0);
-            let expires_s = expiry.map(|time| u32::try_from(time.as_secs())).transpose();
-            let info = TokenInfo { name, role, expires_s: expires_s.context("cannot set an expiry after 2106")? };
+            let info = TokenInfo { name, role, expires_s: expires.map(expiry_s).transpose()? };
             if let Some(path) = output {
                 return write_context(&info, &path, global);
             }
@@ -92,6 +93,12 @@ pub fn run(command: ApiCommand, global: &GlobalArgs) -> Result<()> {
         }
         ApiCommand::Ca => daemon.listener().map(|info| global.print(&json!({ "ca": info.ca }), info.ca.trim_end()))?,
     }
+}
+
+/// Returns when a token with this lifetime expires, in seconds since 1970. Fails if that is after 2106.
+pub fn expiry_s(lifetime: Interval) -> Result<u32> {
+    let expiry = UNIX_EPOCH.elapsed().unwrap_or_default() + lifetime.0;
+    u32::try_from(expiry.as_secs()).context("cannot set an expiry after 2106")
 }
 
 fn describe_expiry(token: &TokenInfo) -> String {

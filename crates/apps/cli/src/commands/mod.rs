@@ -11,6 +11,7 @@ mod compose_services;
 mod compose_up;
 pub mod copy;
 mod daemon;
+pub mod dashboard;
 pub mod doctor;
 mod drain;
 pub mod events;

@@ -6,6 +6,8 @@ use super::*;
 use crate::cluster::gateway::Session;
 use crate::common::{Process, Signal};
 use base64::Engine;
+use pollux_api::{DaemonClient, Remote, TokenRole};
+use pollux_testbed::LocalCluster;
 use serde_json::json;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -13,6 +15,21 @@ use std::process::{Command, Stdio};
 
 const TAB: &str = "\u{e004}";
 const ENTER: &str = "\u{e007}";
+
+/// Keeps in `pages` what the page says after each of its changes, from the first that shows a failover. `HOST` stands for
+/// the selector of a host's card, and `NEW` for the name of the host that takes over.
+const RECORD_PAGES: &str = r#"(() => {
+    const text = (selector) => document.querySelector(selector)?.innerText ?? "";
+    window.pages = [];
+    new MutationObserver(() => {
+        const hasFailedOver = text("[data-label=Primary]") === "NEW" || text("main").includes("has failed over");
+        if (!hasFailedOver) return;
+        pages.push({
+            at_ms: Date.now(), state: text("HOST .badge"), card: text("HOST"), banner: text("[id=trouble]"),
+            hosts: text("[data-summary=hosts]"), endpoints: text(".endpoints"),
+        });
+    }).observe(document.querySelector("main"), { subtree: true, childList: true, characterData: true });
+})()"#;
 
 struct Browser {
     agent: Agent,
@@ -95,19 +112,20 @@ impl Browser {
         self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
     }
 
+    fn resize(&self, width: u32, height: Value) {
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", metrics);
+    }
+
     /// Saves a picture of the whole page at a width and in a colour scheme, and checks that it needs no horizontal scrolling.
     fn screenshot(&self, name: &str, width: u32, scheme: &str) {
-        let resize = |height: Value| {
-            let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-            self.devtools("Emulation.setDeviceMetricsOverride", metrics)
-        };
-        resize(500.into());
+        self.resize(width, 500.into());
         self.devtools(
             "Emulation.setEmulatedMedia",
             json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] }),
         );
         assert_eq!(self.evaluate("document.documentElement.scrollWidth <= innerWidth"), true, "{name}");
-        resize(self.evaluate("document.documentElement.scrollHeight"));
+        self.resize(width, self.evaluate("document.documentElement.scrollHeight"));
         let image = self.devtools("Page.captureScreenshot", json!({}));
         let directory = concat!(env!("CARGO_TARGET_TMPDIR"), "/dashboard");
         let png = base64::engine::general_purpose::STANDARD.decode(image["data"].as_str().unwrap()).unwrap();
@@ -145,6 +163,71 @@ fn attack_from_another_origin(api: &Api, browser: &Browser, host: usize) {
     assert_eq!(api.json(host, "GET /v1/workloads/vm")["desired"], "running");
 }
 
+/// Checks every version of the page from the failover until the host is down, which takes three seconds.
+fn check_first_seconds_of_a_failover(api: &Api, browser: &Browser, primary: usize, backup: usize) {
+    let dead = format!("host{}", primary + 1);
+    let card = format!("[data-host={dead}]");
+    browser.evaluate(&RECORD_PAGES.replace("HOST", &card).replace("NEW", &format!("host{}", backup + 1)));
+    api.cluster.signal(primary, Signal::KILL);
+    browser.expect(&format!("{card} .badge"), "down");
+    let pages = browser.evaluate("pages");
+    let pages = pages.as_array().expect("the script has recorded a list");
+    assert!(!pages.is_empty(), "the page has not shown the failover");
+    for page in pages {
+        let text = |field: &str| page[field].as_str().expect("the field is text");
+        assert!(["suspect", "down"].contains(&text("state")), "{page}");
+        assert!(!text("card").contains("joining") && !text("card").contains("No workload is affected"), "{page}");
+        assert!(text("banner").starts_with(&dead) && text("hosts").contains("2 of 3"), "{page}");
+        assert!(!text("endpoints").contains(&format!("{}:", LocalCluster::publish_address(primary))), "{page}");
+    }
+    let events = api.cluster.client(backup).daemon().events(0).expect("read the events");
+    let failover = events.iter().find(|event| event.takeover.is_some()).expect("the failover is an event");
+    let delay_ms = pages[0]["at_ms"].as_u64().expect("the field is a time").saturating_sub(failover.at_ms);
+    assert!(delay_ms < 2000, "the page has shown the failover after {delay_ms} ms");
+
+    browser.expect("[data-summary=failover]", &format!("vm has failed over from {dead}"));
+    check_first_screen(browser);
+}
+
+/// Checks that a phone and a laptop show the latest failover without scrolling.
+fn check_first_screen(browser: &Browser) {
+    browser.expect("[data-summary=failover]", "Failover in");
+    for (width, height) in [(360, 640), (1280, 720)] {
+        browser.resize(width, height.into());
+        let bottom = "document.querySelector('[data-summary=failover]').getBoundingClientRect().bottom + scrollY";
+        assert!(browser.evaluate(bottom).as_f64() < Some(height.into()), "the first screen lacks the failover");
+    }
+}
+
+#[test]
+fn command_line_never_shows_a_dead_host_as_up_after_its_failover() {
+    let cluster = Cluster::start(2);
+    run_service(&cluster, 0, "vm", "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    cluster.signal(primary, Signal::KILL);
+    let new_primary = LocalCluster::host_name(backup);
+    eventually("the backup takes over", || cluster.info(backup).primary.filter(|host| *host == new_primary));
+    eventually("the host is down", || {
+        let table = cluster.run_ok(backup, &["cluster", "hosts"]);
+        let state = table.lines().nth(1 + primary).and_then(|row| row.split_whitespace().nth(1));
+        assert!(matches!(state, Some("suspect" | "down")), "{table}");
+        (state == Some("down")).then_some(())
+    });
+}
+
+#[test]
+fn link_opens_a_listener_and_has_a_token_that_expires() {
+    let cluster = Cluster::start(1);
+    let link = cluster.run_ok(0, &["dashboard", "--role=read", "--expires=1h"]);
+    let daemon = cluster.client(0).daemon();
+    let listener = daemon.listener().expect("query the daemon");
+    let (url, token) = link.trim().split_once("/#token=").expect("the token is in the fragment");
+    assert!(url.starts_with("https://127.0.0.1:") && listener.url.as_deref() == Some(url), "{link}");
+    let remote = Remote { hosts: vec![url.into()], token: token.into(), ca: Some(listener.ca) };
+    let tokens = DaemonClient::remote(remote).tokens().expect("the daemon accepts the token");
+    assert!(tokens[0].role == TokenRole::Read && tokens[0].expires_s.is_some(), "{tokens:?}");
+}
+
 #[test]
 #[ignore = "needs Chromium and ChromeDriver"]
 fn page_shows_a_failover_and_switches_over() {
@@ -160,14 +243,25 @@ fn page_shows_a_failover_and_switches_over() {
     browser.click("#token");
     browser.press(&format!("wrong{ENTER}"));
     browser.expect("#login-error", "does not know");
+    let link = api.cluster.run_ok(third, &["dashboard"]);
+    browser.open(link.trim());
+    browser.expect("#origin", "role admin");
+    assert_eq!(browser.evaluate("location.href"), format!("{}/", api.urls[third]));
+    browser.click("#sign-out");
     browser.press(&format!("{}{ENTER}", api.admin));
     browser.expect(&card(primary), "Fails over: vm");
     browser.expect(&card(primary), "iB free");
     browser.expect("#log", "started");
     browser.expect("[data-volume=data]", "vm");
+    browser.expect("[data-volume=data] [data-label=Size]", "grows");
+    browser.expect("[data-workload=vm]", &format!("any host:{port}"));
+    browser.expect(".endpoints", &format!("{}:{port}", LocalCluster::publish_address(primary)));
+    browser.expect("[data-summary=hosts]", "3 of 3");
+    browser.expect("[data-summary=protected]", "1 of 1");
+    assert_eq!(browser.evaluate("document.getElementById('trouble')"), Value::Null);
     session.check();
 
-    api.cluster.signal(primary, Signal::KILL);
+    check_first_seconds_of_a_failover(&api, &browser, primary, backup);
     browser.expect("#timeline", "Failover in");
     browser.expect(&card(primary), "down");
     browser.expect(&card(backup), "vm · primary");
@@ -202,6 +296,18 @@ fn page_shows_a_failover_and_switches_over() {
         browser.screenshot(name, width, scheme);
     }
 
+    for (action, state) in [("stop", "stopped"), ("start", "protected")] {
+        browser.click(&format!("[data-action={action}]"));
+        browser.click("[data-action=accept]");
+        browser.expect("[data-workload=vm] .badge", state);
+        assert_eq!(api.cluster.run_json(third, &["ls"])["state"] == "stopped", action == "stop");
+        // The notice of the job moves the buttons.
+        eventually("the job ends", || {
+            (browser.evaluate("document.querySelector('.notice.busy')").is_null()).then_some(())
+        });
+    }
+    api.cluster.wait_for_primary_and_backup();
+
     api.cluster.signal(third, Signal::KILL);
     browser.expect("#age", "s old");
     browser.expect("#notices a", &format!("host{}", backup + 1));
@@ -209,6 +315,12 @@ fn page_shows_a_failover_and_switches_over() {
     browser.open(&format!("{}/#token={}", api.urls[backup], api.read));
     browser.expect("[data-workload=vm]", "Hint:");
     browser.expect("[data-action=drain][aria-disabled]", "Drain");
+    browser.expect("#trouble", "unprotected");
+    check_first_screen(&browser);
     browser.screenshot("unprotected", 1280, "dark");
+    browser.screenshot("unprotected-phone", 360, "dark");
     attack_from_another_origin(&api, &browser, backup);
+    let token = link.trim().split_once("#token=").expect("the link has a token").1;
+    let found = Command::new("grep").args(["-rlsIF", token]).arg(api.cluster.directory()).output().expect("run grep");
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "a log has the token of the link");
 }

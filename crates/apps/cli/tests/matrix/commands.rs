@@ -57,6 +57,7 @@ const EXEMPT_COMMANDS: &[&str] = &[
     "completion",
     // These act on the daemon, or through the commands that have rows. The modules `api` and `images` test them.
     "api",
+    "dashboard",
     "webhook",
     "compose",
 ];
@@ -459,7 +460,7 @@ fn stop(s: &mut TestWorkload<'_>) {
 
 fn doctor(s: &mut TestWorkload<'_>) {
     let report = s.cluster.run_ok(s.hosts[2], &["doctor"]);
-    assert_eq!(report.matches("stops nothing").count(), 3, "{report}");
+    assert_eq!(report.matches("stops no workload, but clients that dial vm there get no reply").count(), 3, "{report}");
 }
 
 /// Continues from the copy of the last primary, which loses nothing and so needs no confirmation.

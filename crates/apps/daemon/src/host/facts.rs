@@ -19,6 +19,7 @@ pub(crate) fn host_facts(config: &Config) -> HostReport {
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
         cpu: pollux_native::host_cpu_features(),
         gateway: config.network.gateway.map(|gateway| gateway.ip),
+        publish_address: config.network.publish_address,
         has_kvm: pollux_vmm::machine::check_kvm().is_ok(),
         ..HostReport::default()
     }

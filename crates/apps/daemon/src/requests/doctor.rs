@@ -301,6 +301,14 @@ fn check_loss_of(view: &ClusterView, host: &HostName) -> Check {
     let has_store = !loss.stops_store;
     let stopped = loss.stops.join(", ");
     match (has_store, stopped.is_empty()) {
+        (true, true) if !loss.loses_clients.is_empty() => {
+            let names = loss.loses_clients.join(", ");
+            let detail =
+                format!("the loss of {host} stops no workload, but clients that dial {names} there get no reply");
+            let hint =
+                "give clients the addresses of several hosts, or use a load balancer or a floating address (--ip)";
+            Check { hint: Some(hint.into()), ..passed(name, detail) }
+        }
         (true, true) => passed(name, format!("the loss of {host} stops nothing")),
         (true, false) => failed(
             name,

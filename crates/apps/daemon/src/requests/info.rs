@@ -3,7 +3,7 @@
 use crate::store::records::{StoredWorkload, WorkloadRecord};
 use pollux_api::{HostInfo, HostLoss, HostState, WorkloadInfo};
 use pollux_arbiter::kv::StoreHealth;
-use pollux_cluster::{ClusterView, Host, HostName, StoreMember, StoreStatus};
+use pollux_cluster::{ClusterView, Host, HostName, ReplicaState, StoreMember, StoreStatus};
 use std::net::{SocketAddr, ToSocketAddrs};
 
 /// Like [`workload_info`]. The API requires a specification, so a newer record is shown with the default one.
@@ -88,6 +88,12 @@ pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
         };
         list.push(name.0.clone());
     }
+    for (name, workload) in &view.workloads {
+        let is_published = workload.requirements.has_published_ports && view.primary_host(name).is_some();
+        if is_published && !view.is_draining(host) && !loss.stops.contains(&name.0) {
+            loss.loses_clients.push(name.0.clone());
+        }
+    }
     loss
 }
 
@@ -104,6 +110,7 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         state: match report {
             Some(_) if view.is_draining(&host.name) => HostState::Draining,
             _ if fault.is_some() => HostState::Faulty,
+            Some(_) if view.is_suspect(&host.name) => HostState::Suspect,
             Some(_) => HostState::Up,
             None => HostState::Down,
         },
@@ -115,6 +122,12 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         unpromised_bytes: report.map(|report| report.unpromised_bytes),
         if_lost: report.map(|_| host_loss(view, &host.name)).unwrap_or_default(),
         api_url: view.reports.get(&host.name).and_then(|last| last.api_url.clone()),
+        publish_address: report.and_then(|report| report.publish_address),
+        joining: replicas
+            .clone()
+            .filter(|(_, replica)| matches!(replica.state, ReplicaState::Waiting | ReplicaState::Joining))
+            .map(|(name, _)| name.0.clone())
+            .collect(),
         workloads: replicas
             .filter(|(_, replica)| replica.state.has_process())
             .map(|(name, _)| name.0.clone())
