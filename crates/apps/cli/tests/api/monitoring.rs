@@ -69,6 +69,11 @@ fn prometheus_scrapes_the_hosts_and_accepts_the_rules_and_panels() {
     let api = Api::start(2);
     let history = api.cluster.directory().join("history");
     api.run_service(&format!("-v data:/data,size=16M --history-dir {} --snapshot-interval 1h", history.display()));
+    for host in 0..2 {
+        let metrics = std::fs::File::open(api.write("metrics", &api.text(host, "GET /metrics"))).unwrap();
+        let check = Command::new("promtool").args(["check", "metrics"]).stdin(metrics).output().unwrap();
+        assert!(check.status.success(), "{check:?}");
+    }
     let job = serde_json::json!({
         "job_name": "pollux", "scheme": "https", "scrape_interval": "1s",
         "authorization": { "credentials_file": api.write("token", &api.read) },

@@ -175,7 +175,7 @@ async fn list_checks(State(app): State<App>) -> Reply<Vec<Check>> {
 }
 
 /// Read the metrics.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "OpenMetrics 1.0.", content_type = "application/openmetrics-text", body = String))))]
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "The text format of Prometheus, version 0.0.4.", content_type = "text/plain", body = String))))]
 async fn get_metrics(State(app): State<App>) -> Result<impl IntoResponse, ApiError> {
     Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], app.run(|handler| Ok(handler.metrics())).await?))
 }

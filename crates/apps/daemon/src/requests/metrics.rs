@@ -1,4 +1,4 @@
-//! The daemon's metrics, in the text format of OpenMetrics 1.0.
+//! The daemon's metrics, in the text format of Prometheus, version 0.0.4. Every scraper and `promtool` read it.
 //!
 //! Every host has the series of all hosts and workloads, so they remain while a workload or its host is down. The series
 //! of a replica come from its own host. No label contains text from a guest, which could create unlimited series.
@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 
-pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The type of a metric, and the function that returns its value, if it has one.
 enum Value<T> {
@@ -234,6 +234,12 @@ const REPLICAS: [Metric<Replica>; 20] = [
 ];
 
 impl<T> Value<T> {
+    /// Returns the whole name of the metric that has `name` in a table.
+    fn full_name(&self, name: &str) -> String {
+        let suffix = if matches!(self, Counter(_) | Self::Counters(..)) { "_total" } else { "" };
+        format!("pollux_{name}{suffix}")
+    }
+
     fn metric_type(&self) -> MetricType {
         match self {
             Gauge(_) => MetricType::Gauge,
@@ -248,8 +254,7 @@ impl<T> Value<T> {
 pub fn describe_metrics() -> [(&'static str, Vec<[String; 3]>); 5] {
     fn rows<T>(metrics: &[Metric<T>]) -> Vec<[String; 3]> {
         let row = |(name, help, value): &Metric<T>| {
-            let suffix = if matches!(value, Counter(_) | Value::Counters(..)) { "_total" } else { "" };
-            [format!("pollux_{name}{suffix}"), value.metric_type().as_str().into(), (*help).into()]
+            [value.full_name(name), value.metric_type().as_str().into(), (*help).into()]
         };
         metrics.iter().map(row).collect()
     }
@@ -280,7 +285,9 @@ fn encode<T>(
     subjects: &[(String, T)],
 ) -> fmt::Result {
     for (name, help, value) in metrics {
-        let name = format!("pollux_{name}");
+        // The library writes OpenMetrics, which describes a counter without its suffix `_total`, and adds that to each
+        // sample. Here the description has the suffix, so the samples are written as a gauge's, which get none.
+        let name = value.full_name(name);
         let mut family = encoder.encode_descriptor(&name, help, None, value.metric_type())?;
         for (subject_name, subject) in subjects {
             // Names of hosts, volumes and workloads have no character that needs an escape.
@@ -288,7 +295,7 @@ fn encode<T>(
             if let Value::Counters(second_label, values) = value {
                 for (label_value, count) in values(subject) {
                     let labels = [&labels[..], &[(*second_label, label_value)]].concat();
-                    family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+                    family.encode_family(&labels)?.encode_gauge(&count)?;
                 }
                 continue;
             }
@@ -296,7 +303,7 @@ fn encode<T>(
             match value {
                 Value::Counters(..) => None,
                 Gauge(value) => value(subject).map(|value| series.encode_gauge(&value)),
-                Counter(value) => value(subject).map(|value| series.encode_counter::<NoLabelSet, _, u64>(&value, None)),
+                Counter(value) => value(subject).map(|value| series.encode_gauge(&value)),
                 Value::Histogram(value) => value(subject).map(|histogram| {
                     let sum = histogram.sum_ns as f64 / 1e9;
                     let count = histogram.counts.iter().sum();
@@ -376,7 +383,7 @@ fn render(scrape: Scrape) -> String {
     let mut text = String::new();
     registry.register_collector(Box::new(scrape));
     // Writing to a string cannot fail.
-    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    let _ = prometheus_client::encoding::text::encode_registry(&mut text, &registry);
     text
 }
 

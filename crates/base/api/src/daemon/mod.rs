@@ -335,7 +335,7 @@ impl DaemonClient {
         self.get("/v1/checks")
     }
 
-    /// Returns the metrics of the daemon's host, as OpenMetrics text.
+    /// Returns the metrics of the daemon's host, in the text format of Prometheus.
     pub fn metrics(&self) -> Result<Vec<u8>, Error> {
         let (_, text, _) = self.transport.exchange(("GET", "/metrics"), ("", Body::None), self.timeout)?;
         Ok(text)
