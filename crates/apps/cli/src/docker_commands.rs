@@ -116,10 +116,8 @@ fn unknown_command(error: &clap::Error) -> Option<&str> {
 
 /// Returns the hint for an unknown command or flag that Docker has.
 pub fn equivalent(error: &clap::Error) -> Option<&'static str> {
-    // Such as `pollux image [OPTIONS] <COMMAND>`. An error in a value has no usage.
-    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
-    let mut path =
-        Vec::from_iter(usage.split_whitespace().skip(2).take_while(|word| !word.starts_with(['[', '<', '-'])));
+    let path = crate::errors::command_path(error);
+    let mut path = Vec::from_iter(path.iter().map(String::as_str));
     if let Some(name) = unknown_command(error) {
         path.push(name);
         return find_hint(EQUIVALENTS, &path.join(" "));

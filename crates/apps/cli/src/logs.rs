@@ -4,7 +4,7 @@
 
 use crate::errors::invalid_argument;
 use pollux_io::queue::{ItemKind, OutputQueue};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
@@ -56,7 +56,7 @@ impl Log {
             .with_max_level(tracing::Level::TRACE)
             .with_target(false)
             .with_timer(Timestamps(style == Style::Service || verbose > 0 || env_filter.is_some()))
-            .with_ansi(wants_colours(std::env::var_os("NO_COLOR").as_deref(), io::stderr().is_terminal()))
+            .with_ansi(crate::colour::Stream::Stderr.has_colours())
             .with_writer(log.clone())
             .finish()
             .with(filter)
@@ -82,11 +82,6 @@ impl Log {
     }
 }
 
-/// Follows the `NO_COLOR` convention (no-color.org).
-fn wants_colours(no_color: Option<&std::ffi::OsStr>, is_terminal: bool) -> bool {
-    is_terminal && no_color.is_none_or(std::ffi::OsStr::is_empty)
-}
-
 /// The writer for one event. The subscriber writes each event with a single call.
 pub struct LineWriter(Log);
 
@@ -106,18 +101,5 @@ impl MakeWriter<'_> for Log {
 
     fn make_writer(&self) -> LineWriter {
         LineWriter(self.clone())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn colours_require_terminal_and_unset_no_color() {
-        let set = |text: &'static str| Some(std::ffi::OsStr::new(text));
-        assert!(wants_colours(None, true) && wants_colours(set(""), true));
-        assert!(!wants_colours(set("1"), true));
-        assert!(!wants_colours(None, false));
     }
 }

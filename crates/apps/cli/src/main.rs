@@ -3,7 +3,9 @@
 // Nothing in a binary is reachable from outside; `pub` means "visible to the other modules".
 #![allow(unreachable_pub)]
 
+mod colour;
 mod commands;
+mod completion;
 mod container;
 mod digest_cache;
 mod docker_commands;
@@ -172,6 +174,9 @@ enum Command {
     /// Run Redis on a local cluster, and kill its hosts in turn
     Demo(pollux_demo::DemoArgs),
     /// Print the completion script for a shell
+    ///
+    /// The script also completes the names of workloads, hosts and volumes. It must come from the installed version, so
+    /// let the shell load it at each start, as with `source <(pollux completion bash)`.
     Completion {
         /// The shell
         shell: clap_complete::Shell,
@@ -308,7 +313,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Runner(command) => runner::run(&command, global),
         Command::Webhook(command) => commands::webhook::run(command, global),
         Command::Api(command) => api::run(command, global),
-        Command::Completion { shell } => manual::completion(shell),
+        Command::Completion { shell } => completion::print_script(shell),
         Command::Manual { directory } => manual::manual(&directory),
     }
     .map(|()| 0)
@@ -333,6 +338,7 @@ fn usage_error(error: &Error) -> ExitCode {
 fn main() -> ExitCode {
     pollux_native::run_if_guest_process();
     commands::image_installer::exit_with_parent();
+    completion::run_if_requested();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if stdout_panic_cause(panic.payload()).is_none() {

@@ -1,22 +1,36 @@
 //! Helpers for terminal output: tables, times, sanitised text and confirmations.
 
+use crate::colour::{self, Stream};
 use pollux_api::{Error, ErrorCode};
 use std::fmt::Display;
 use std::io::{IsTerminal, stdin};
 use std::time::{Duration, UNIX_EPOCH};
+
+/// The headers of the columns whose cells have the colour of a state.
+const STATE_COLUMNS: [&str; 2] = ["STATE", "PROTECTION"];
 
 /// Prints rows in columns that are as wide as their widest cell.
 pub fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     print_columns(&Vec::from_iter(std::iter::once(header.map(Into::into)).chain(rows).map(Vec::from)));
 }
 
-/// Like [`print_table`], for rows of any length.
+/// Like [`print_table`], for rows of any length. The first is the header.
 pub fn print_columns(rows: &[Vec<String>]) {
     let width = |column: usize| rows.iter().filter_map(|row| Some(row.get(column)?.chars().count())).max().unwrap_or(0);
     let widths = Vec::from_iter((0..rows.iter().map(Vec::len).max().unwrap_or(0)).map(width));
+    let Some((header, rows)) = rows.split_first() else { return };
+    let line = |row: &[String], paint: &dyn Fn(usize, String) -> String| {
+        let mut line = String::new();
+        for (column, cell) in row.iter().enumerate() {
+            line += &paint(column, sanitize(cell));
+            line += &" ".repeat(widths[column] - cell.chars().count() + 2);
+        }
+        line.trim_end().to_owned()
+    };
+    println!("{}", Stream::Stdout.paint(colour::HEADING, line(header, &|_, cell| cell)));
+    let has_state = |column: usize| header.get(column).is_some_and(|name| STATE_COLUMNS.contains(&name.as_str()));
     for row in rows {
-        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", sanitize(cell))).collect();
-        println!("{}", cells.join("  ").trim_end());
+        println!("{}", line(row, &|column, cell| if has_state(column) { colour::state(cell) } else { cell }));
     }
 }
 

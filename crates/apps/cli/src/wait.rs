@@ -84,6 +84,7 @@ impl WaitArgs {
 /// Prints the state of a workload on one line.
 pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
     let Diagnosis { state, cause, .. } = &info.diagnosis;
+    let state = crate::colour::state(state);
     global.print(&info.clone().with_hidden_env(), format_args!("{}: {state} ({})", info.name, sanitize(cause)))
 }
 

@@ -50,6 +50,8 @@ mod starts;
 mod systemd;
 #[cfg(target_arch = "x86_64")]
 mod tcp_ip;
+#[cfg(target_arch = "x86_64")]
+mod terminal;
 mod trust;
 #[cfg(target_arch = "x86_64")]
 mod two_backups;

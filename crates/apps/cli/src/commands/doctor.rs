@@ -65,7 +65,8 @@ pub fn run(args: &DoctorArgs, global: &GlobalArgs) -> Result<u8> {
     }
     for check in &checks {
         let hint = check.hint.as_ref().map(|hint| format!("\n{:24}hint: {}", "", sanitize(hint))).unwrap_or_default();
-        global.print(check, format_args!("{:8}{:16}{}{hint}", check.result, check.name, sanitize(&check.detail)))?;
+        let result = crate::colour::state(format_args!("{:8}", check.result));
+        global.print(check, format_args!("{result}{:16}{}{hint}", check.name, sanitize(&check.detail)))?;
     }
     Ok(if checks.iter().any(|check| check.result == CheckResult::Error) { EXIT_PROBLEM } else { 0 })
 }

@@ -20,7 +20,7 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
 
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// The workload [default: all replicas this host]
+    /// The workload [default: all replicas on this host]
     pub name: Option<String>,
     /// Show the backup's status instead of the primary's
     #[arg(long, requires = "name")]
@@ -73,7 +73,8 @@ fn format_ms(ns: u64) -> String {
 }
 
 fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> Vec<String> {
-    let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, sanitize(&info.diagnosis.cause))];
+    let state = crate::colour::state(info.diagnosis.state);
+    let mut lines = vec![format!("{}: {state} ({})", info.name, sanitize(&info.diagnosis.cause))];
     let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
     add_line("kind", info.kind.to_string());
     if let Machine::Native(native) = &info.spec.machine {
@@ -168,9 +169,24 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     lines
 }
 
+/// Says why this host has no replica to show, and what to do next.
+fn describe_idle_host(global: &GlobalArgs) -> String {
+    let hint = |text: &str| crate::errors::hint_line(&global.complete_hint(text.into()));
+    if global.client().is_in_cluster() {
+        return format!("no replica runs on this host\n{}", hint("`pollux ls` lists the workloads of all hosts"));
+    }
+    let dir = global.host_state_dir();
+    let hint = hint("`pollux run -d IMAGE` starts a workload, and `pollux cluster join TOKEN` joins a cluster");
+    format!("nothing runs on this host, and it is in no cluster: {} has no configuration\n{hint}", dir.path().display())
+}
+
 fn show_host(global: &GlobalArgs) -> Result<()> {
     let client = global.client();
     let workloads = client.local_replicas()?;
+    if workloads.is_empty() && !global.json {
+        println!("{}", describe_idle_host(global));
+        return Ok(());
+    }
     let replicas: Vec<LocalReplica> = std::thread::scope(|scope| {
         let spawn_query = |workload: WorkloadClient| {
             (workload.name.clone(), scope.spawn(|| workload.with_timeout(TIMEOUT).status().ok()))
