@@ -118,6 +118,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster token", "create a token", &["cluster token host2"]),
     ("cluster join", "join the cluster", &["cluster join TOKEN --rack b"]),
     ("cluster leave", "leave the cluster", &["cluster leave"]),
+    ("cluster set", "change the settings", &["cluster set --interface eth0", "cluster set --memory 8G --unset rack"]),
     ("cluster hosts", "list the hosts", &["cluster hosts"]),
     ("cluster drain", "drain the host", &["cluster drain host2", "cluster drain host2 --wait-for-connections 10m", "cluster drain host2 --undo"]),
     ("cluster remove", "remove the host", &["cluster remove host2"]),

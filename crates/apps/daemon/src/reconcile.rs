@@ -315,7 +315,13 @@ impl<S: Store> Daemon<S> {
         let trust = self.dir.trust();
         let local_record = hosts.iter().find(|host| host.name == self.config.name);
         if let Some(local_record) = local_record
-            && let Err(error) = members::update_own_record(&trust, &self.config.address, &mut self.store, local_record)
+            && let Err(error) = members::update_own_record(
+                &trust,
+                &self.config.address,
+                self.config.rack.as_deref(),
+                &mut self.store,
+                local_record,
+            )
         {
             tracing::warn!(error = %error_line(&error), "cannot publish this host's key and address");
         }

@@ -51,6 +51,10 @@ pub enum ClusterCommand {
     },
     /// Remove this host, which must have no workloads, from its cluster
     Leave,
+    /// Change or show this host's settings
+    ///
+    /// A change restarts the daemon, and the workloads keep running. `pollux serve daemon --address` changes the address.
+    Set(super::host_settings::SetArgs),
     /// List the hosts
     Hosts,
     /// Move all replicas off a host while the workloads run, and make it refuse new connections
@@ -115,6 +119,7 @@ impl ClusterCommand {
                 | Self::Token { .. }
                 | Self::Join { .. }
                 | Self::Leave
+                | Self::Set(_)
                 | Self::Rebuild { .. }
                 | Self::Trust(_)
                 | Self::Store(_)
@@ -137,6 +142,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
             host.start_daemon_and_report(&daemon::as_owner(global, |global| join(&token, config, global))?, global)
         }
         ClusterCommand::Leave => daemon::as_owner(global, leave),
+        ClusterCommand::Set(args) => super::host_settings::run(&args, global),
         ClusterCommand::Hosts => hosts(&global.daemon()?.hosts()?, global),
         ClusterCommand::Drain(args) => drain::run(args, global),
         ClusterCommand::Remove { host, force } => {

@@ -252,19 +252,18 @@ pub fn change_address(address: SocketAddr, global: &GlobalArgs) -> Result<()> {
     Ok(())
 }
 
-/// Saves a new interval for the disk probe of this host, whose daemon must not run.
-pub fn change_disk_probe_interval(interval: Duration, global: &GlobalArgs) -> Result<()> {
-    let config = global.require_config()?;
-    let changed = Config { disk_probe_interval_ms: Some(interval.as_millis() as u64), ..config.clone() };
-    if changed == config {
+/// Replaces a running daemon with one that reads the configuration again. Its replicas and its gateway keep running.
+pub fn restart_if_running(global: &GlobalArgs) -> Result<()> {
+    if !global.client().daemon().is_listening() {
         return Ok(());
     }
-    let refusal = invalid_argument(
-        "cannot change the interval of the disk probe: the daemon is running",
-        "stop it first, with `pollux serve daemon --stop`",
-    );
-    ensure!(!global.client().daemon().is_listening(), refusal);
-    Ok(global.host_state_dir().set_config(Some(&changed))?)
+    stop(global)?;
+    if has_unit(&global.host_state_dir()) {
+        // Until systemd has noticed the exit, it would ignore a start.
+        let status = Command::new("systemctl").args(["stop", UNIT]).status().context("cannot run systemctl")?;
+        ensure!(status.success(), "cannot restart the daemon: `systemctl stop {UNIT}` has failed");
+    }
+    start(global)
 }
 
 /// Runs the daemon in this process.

@@ -15,6 +15,7 @@ pub mod dashboard;
 pub mod doctor;
 mod drain;
 pub mod events;
+pub mod host_settings;
 pub mod image;
 pub mod image_cache;
 mod image_import;

@@ -1,4 +1,4 @@
-//! The flags of `pollux cluster init` and `join` for a host's network.
+//! The flags of `pollux cluster init`, `join` and `set` for a host's network.
 
 use crate::errors::invalid_argument;
 use anyhow::Result;
@@ -17,14 +17,14 @@ pub struct NetworkArgs {
     /// Attach floating addresses (run --ip) to this bridge, with TAP devices
     #[arg(long, value_name = "DEVICE", group = "uplink")]
     bridge: Option<String>,
-    /// Attach floating addresses to this interface, with macvtap devices
+    /// Attach floating addresses to this interface, with macvtap devices [default: the only bridge or interface in the address's network]
     #[arg(long, value_name = "DEVICE", group = "uplink")]
     interface: Option<String>,
     /// Route floating addresses through this interface, for networks that accept only the host's MAC address
     #[arg(long, value_name = "DEVICE", group = "uplink")]
     routed: Option<String>,
     /// Run this program when a workload with a floating address becomes the primary here
-    #[arg(long, value_name = "PATH", requires = "uplink")]
+    #[arg(long, value_name = "PATH")]
     address_hook: Option<PathBuf>,
 }
 

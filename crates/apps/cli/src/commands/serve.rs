@@ -24,9 +24,6 @@ pub enum ServeCommand {
         /// Change the address at which other hosts reach this one, for this start and all later ones
         #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["stop", "shutdown"])]
         address: Option<std::net::SocketAddr>,
-        /// Change how often the daemon checks its disk, for this start and all later ones; 0s lets the disk sleep
-        #[arg(long, value_name = "DURATION", conflicts_with_all = ["stop", "shutdown"])]
-        disk_probe_interval: Option<pollux_api::Interval>,
         /// Leave the terminal's session; --detach passes this to the new process
         #[arg(long, hide = true)]
         new_session: bool,
@@ -76,9 +73,6 @@ pub enum ServeCommand {
 pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
     if let ServeCommand::Daemon { address: Some(address), .. } = command {
         daemon::as_owner(global, |global| daemon::change_address(address, global))?;
-    }
-    if let ServeCommand::Daemon { disk_probe_interval: Some(interval), .. } = command {
-        daemon::as_owner(global, |global| daemon::change_disk_probe_interval(interval.0, global))?;
     }
     match command {
         ServeCommand::Daemon { detach: true, .. } => {

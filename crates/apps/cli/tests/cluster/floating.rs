@@ -105,6 +105,36 @@ fn address_floats_on_macvtap_devices() {
 
 #[test]
 #[ignore = "needs root and iproute2"]
+fn uplink_is_detected_or_set_after_the_host_has_joined() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let network = host_network("detect");
+    network.add_bridge(1).expect("create the bridge");
+    // The third host has two devices in the clients' network.
+    network.ip(2, "link add spare type bridge\naddress add 10.79.0.99/24 dev spare").expect("run ip");
+    let cluster = Cluster::in_namespaces(&network, &[]);
+    run_service(&cluster, 0, "vm", &format!("{FLOATING} --prefer host2"));
+    assert_eq!(cluster.wait_for_primary_and_backup(), [0, 1]);
+    let (mut session, _process) = connect(&network, "tcp/10.79.0.50/7000", "name");
+    cluster.run_ok(0, &["switchover", "vm"]);
+    session.check();
+
+    let migrate = ["migrate", "vm", "--to", "host3"];
+    let error = cluster.run_expect_err(0, &migrate);
+    assert!(error.message.contains("run `pollux cluster set --interface DEVICE` on host3"), "{error:?}");
+    cluster.run_ok(2, &["cluster", "set", "--interface", "eth1"]);
+    eventually("the host is eligible again", || cluster.run(0, &migrate).ok());
+    assert_eq!(primary_of(&cluster, "vm"), 2);
+    session.check();
+
+    // The running replica keeps its macvtap device, and the next daemon still removes that.
+    cluster.run_ok(2, &["cluster", "set", "--routed", "eth0"]);
+    session.check();
+    cluster.run_ok(2, &["stop", "--force", "vm"]);
+    eventually("the devices are removed", || (0..HUB).all(|host| device_count(&network, host) == 0).then_some(()));
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
 fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
     pollux_testing::require!(root, "ip", "setpriv");
     let network = host_network("routed");

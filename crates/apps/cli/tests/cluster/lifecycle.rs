@@ -129,8 +129,7 @@ fn backup_leaves_a_host_whose_disk_probe_fails() {
     counter.check(primary);
 
     // Without the probe, nothing is known against the disk.
-    cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
-    cluster.run_ok(backup, &["serve", "daemon", "--detach", "--disk-probe-interval", "0s"]);
+    cluster.run_ok(backup, &["cluster", "set", "--disk-probe-interval", "0s"]);
     eventually("the host is sound", || (!hosts().contains("faulty") && !hosts().contains("down")).then_some(()));
     cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
 }

@@ -122,6 +122,27 @@ fn host_of_a_native_workload_returns_with_another_address() {
     check_change_of_address(MachineKind::Native);
 }
 
+#[test]
+fn settings_of_a_host_change_one_by_one() {
+    let cluster = Cluster::start(1);
+    let set = |flags: &str| cluster.run_json(0, &Vec::from_iter(format!("cluster set {flags}").split_whitespace()));
+    let host = || Some(cluster.client(0).daemon().hosts().ok()?.hosts.remove(0));
+    let before = set("");
+    set("--rack b --publish-address 127.0.6.6");
+    assert_eq!(set("--memory 1G")["rack"], "b");
+    let changed = eventually("the cluster has the rack", || host().filter(|host| host.rack.as_deref() == Some("b")));
+    assert_eq!(changed.memory_bytes, Some(1 << 30));
+    assert_eq!(changed.publish_address, Some([127, 0, 6, 6].into()));
+    for flags in ["--rack c --unset rack", "--rack c --interface absent0", "--bridge lo"] {
+        let error = cluster.run_expect_err(0, &Vec::from_iter(format!("cluster set {flags}").split(' ')));
+        assert_eq!(error.code, ErrorCode::InvalidArgument, "{flags}");
+    }
+    assert_eq!(set("")["rack"], "b");
+    let publish_address = before["publish-address"].as_str().expect("the test bed sets the address");
+    assert_eq!(set(&format!("--unset rack,memory --publish-address {publish_address}")), before);
+    eventually("the cluster has no rack", || host().filter(|host| host.rack.is_none()));
+}
+
 /// Gives the backup's host another address, and then fails over to it.
 fn check_change_of_address(kind: MachineKind) {
     let cluster = Cluster::start(2);

@@ -95,6 +95,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("debug gdb", [KeepsPair(gdb); 2]),
     ("runner upgrade", [Refused("runner upgrade vm"), KeepsPair(upgrade_runner)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
+    ("cluster set", [KeepsPair(change_host_settings); 2]),
     ("events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
@@ -358,6 +359,19 @@ fn native_snapshot(s: &mut TestWorkload<'_>) {
 fn hosts(s: &mut TestWorkload<'_>) {
     let hosts = s.cluster.run_ok(s.hosts[2], &["--json", "cluster", "hosts"]);
     assert_eq!(hosts.matches(r#""workloads":["vm"]"#).count(), 2, "{hosts}");
+}
+
+/// The change restarts the daemon of the primary's host.
+fn change_host_settings(s: &mut TestWorkload<'_>) {
+    let before = s.hosts;
+    let pid = s.status().pid;
+    s.cluster.run_ok(before[0], &["cluster", "set", "--memory", "3G"]);
+    eventually("the other hosts know the memory", || {
+        let hosts = s.cluster.client(before[2]).daemon().hosts().ok()?.hosts;
+        hosts[before[0]].memory_bytes.filter(|bytes| *bytes == 3 << 30)
+    });
+    assert_eq!(s.wait_and_check(), before);
+    assert_eq!(s.status().pid, pid);
 }
 
 fn events(s: &mut TestWorkload<'_>) {

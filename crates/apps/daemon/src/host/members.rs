@@ -176,12 +176,14 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
 pub(crate) fn update_own_record(
     trust: &Trust,
     address: &str,
+    rack: Option<&str>,
     store: &mut impl Store,
     local_record: &Host,
 ) -> Result<(), Error> {
     let to_error = |error: TrustError| Error::from_chain(&error);
     let key = trust.key().map_err(to_error)?.to_string();
-    if local_record.is_removed || local_record.key == key && local_record.address == address {
+    let is_current = local_record.key == key && local_record.address == address && local_record.rack.as_deref() == rack;
+    if local_record.is_removed || is_current {
         return Ok(());
     }
     // This host may have been removed, and its name given to another.
@@ -191,7 +193,10 @@ pub(crate) fn update_own_record(
     }
     records::modify_host(store, &local_record.name, |host| {
         if host.key == local_record.key {
-            host.replace(Host { key: key.clone(), address: address.into(), ..host.clone() }, records::now_ms());
+            host.replace(
+                Host { key: key.clone(), address: address.into(), rack: rack.map(Into::into), ..host.clone() },
+                records::now_ms(),
+            );
         }
     })
 }
@@ -272,11 +277,11 @@ mod tests {
         trust.rotate().expect("rotate the key");
         let recorded = read_record(&mut store);
         let first_since_ms = recorded.key_since_ms;
-        update_own_record(&trust, "a:7877", &mut store, &recorded).expect("publish the rotated key");
+        update_own_record(&trust, "a:7877", None, &mut store, &recorded).expect("publish the rotated key");
         let recorded = read_record(&mut store);
         assert_eq!(recorded, Host { key_since_ms: recorded.key_since_ms, ..member("a", &trust) });
         assert!(first_since_ms.is_some() && first_since_ms < recorded.key_since_ms);
-        update_own_record(&other, "b:7877", &mut store, &recorded).expect("publish with another host's key");
+        update_own_record(&other, "b:7877", None, &mut store, &recorded).expect("publish with another host's key");
         assert_eq!(read_record(&mut store), recorded);
     }
 }

@@ -12,6 +12,7 @@ mod gateway;
 mod plan;
 mod subnet;
 mod supervisor;
+mod uplink;
 
 pub use allocation::allocate_gateway;
 pub(crate) use allocation::reserve;
@@ -31,6 +32,7 @@ use pollux_api::spec::InterfaceAddress;
 use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
 use pollux_cluster::{ClusterView, HostFault, HostName, WorkloadName};
 use pollux_io::net::{Link, Uplink, UplinkMode};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::DirBuilder;
 use std::io::{self, BufReader, Read, Write};
@@ -70,7 +72,28 @@ pub(crate) struct Reservation;
 #[derive(Debug)]
 struct ManagedDevice {
     device: Device,
+    /// It stays for as long as the device does, also if the host's setting changes.
+    uplink: Uplink,
+    /// Whether the uplink had a carrier at the last check.
+    had_carrier: bool,
     reservation: Weak<Reservation>,
+}
+
+/// An entry of [`DEVICES_FILE`].
+#[derive(Serialize, Deserialize)]
+struct SavedDevice {
+    #[serde(flatten)]
+    device: Device,
+    /// The text of an [`Uplink`]. Without it, the host's setting applies.
+    uplink: Option<String>,
+}
+
+impl SavedDevice {
+    /// Returns `None` if it has no valid uplink.
+    fn load(self, config: &Config) -> Option<ManagedDevice> {
+        let uplink = self.uplink.as_ref().or(config.network.uplink.as_ref())?.parse().ok()?;
+        Some(ManagedDevice { device: self.device, uplink, had_carrier: false, reservation: Weak::new() })
+    }
 }
 
 /// A handle to this host's network. All clones refer to the same state.
@@ -110,8 +133,9 @@ pub(crate) fn address_of(record: &WorkloadRecord) -> Option<Ipv4Addr> {
 
 /// Returns the address at which this host reaches a workload without its gateway, or the reason why it does not.
 fn direct_address(config: &Config, spec: &Spec) -> Result<Ipv4Addr, &'static str> {
-    let mode = config.network.uplink().ok().flatten().map(|uplink| uplink.mode);
-    if spec.floating_net().is_some() && mode == Some(UplinkMode::Interface) {
+    // A host without an uplink starts no replica, and reports that.
+    let uplink = floating_interface(spec).and_then(|(address, _)| uplink::choose(config, address.ip).ok());
+    if uplink.is_some_and(|uplink| uplink.mode == UplinkMode::Interface) {
         return Err("a host cannot reach its own macvtap devices");
     }
     spec.nets.iter().find_map(|net| Some(net.ip?.ip)).ok_or("the workload has no known address")
@@ -135,8 +159,8 @@ impl Network {
     /// Starts the thread that supervises the gateway and the devices.
     pub(crate) fn start(config: Config, dir: HostDir) -> io::Result<Self> {
         let known = std::fs::read(plan::path(&dir, DEVICES_FILE)).unwrap_or_default();
-        let known: BTreeMap<WorkloadName, Device> = serde_json::from_slice(&known).unwrap_or_default();
-        let known = known.into_iter().map(|(name, device)| (name, ManagedDevice { device, reservation: Weak::new() }));
+        let known: BTreeMap<WorkloadName, SavedDevice> = serde_json::from_slice(&known).unwrap_or_default();
+        let known = known.into_iter().filter_map(|(name, saved)| Some((name, saved.load(&config)?)));
         let devices = Mutex::new(known.collect());
         let supervisor = Mutex::new(Supervisor::new(dir.clone()));
         let shared = Arc::new(Shared {
@@ -184,9 +208,7 @@ impl Network {
             spec.ports = Vec::new();
         }
         if let Some((address, mac)) = floating_interface(&spec) {
-            let uplink = config.network.uplink().map_err(failed)?.ok_or_else(|| {
-                failed("--ip needs a host that has joined with --bridge, --interface or --routed".into())
-            })?;
+            let uplink = uplink::choose(config, address.ip)?;
             let device = Device::new(address.ip, mac, config.network.gateway.map(|gateway| gateway.ip));
             self.0.create_device(&record.state.name, &device, &uplink, &reservation).map_err(failed)?;
             for net in spec.nets.iter_mut().filter(|net| net.is_floating()) {
@@ -278,16 +300,13 @@ impl Shared {
     fn run(&self) {
         let mut device_faults = Vec::new();
         let mut check_at = Instant::now();
-        let mut had_carrier = false;
         loop {
             let gateway_faults = self.poll_gateway().unwrap_or_else(|error| {
                 let hint = format!("check {}", plan::path(&self.dir, "").display());
                 vec![HostFault::new(None, format!("cannot start the gateway: {error}"), hint)]
             });
-            if Instant::now() >= check_at
-                && let Ok(Some(uplink)) = self.config.network.uplink()
-            {
-                device_faults = self.check_devices(&uplink, &mut had_carrier);
+            if Instant::now() >= check_at {
+                device_faults = self.check_devices();
                 check_at = Instant::now() + DEVICE_CHECK_INTERVAL;
             }
             let faults = [gateway_faults, device_faults.clone()].concat();
@@ -316,7 +335,11 @@ impl Shared {
     }
 
     fn save_devices(&self, devices: &BTreeMap<WorkloadName, ManagedDevice>) -> Result<(), String> {
-        let devices: BTreeMap<_, _> = devices.iter().map(|(name, managed)| (name, &managed.device)).collect();
+        let to_saved = |managed: &ManagedDevice| SavedDevice {
+            device: managed.device.clone(),
+            uplink: Some(managed.uplink.to_string()),
+        };
+        let devices: BTreeMap<_, _> = devices.iter().map(|(name, managed)| (name, to_saved(managed))).collect();
         let path = plan::path(&self.dir, DEVICES_FILE);
         DirBuilder::new()
             .recursive(true)
@@ -341,23 +364,24 @@ impl Shared {
         }
         // A removed workload may have had this address.
         for (_, old) in devices.extract_if(.., |other, old| other == name || old.device.name == device.name) {
-            old.device.remove(uplink)?;
+            old.device.remove(&old.uplink)?;
         }
-        devices
-            .insert(name.clone(), ManagedDevice { device: device.clone(), reservation: Arc::downgrade(reservation) });
+        let reservation = Arc::downgrade(reservation);
+        let managed = ManagedDevice { device: device.clone(), uplink: uplink.clone(), had_carrier: true, reservation };
+        devices.insert(name.clone(), managed);
         self.save_devices(&devices)?;
         device.ensure(uplink)
     }
 
     /// Repairs the devices of running replicas, and removes the others.
-    fn check_devices(&self, uplink: &Uplink, had_carrier: &mut bool) -> Vec<HostFault> {
-        let has_carrier = Link::by_name(&uplink.device).is_ok_and(|link| link.has_carrier);
-        let has_returned = has_carrier && !*had_carrier;
-        *had_carrier = has_carrier;
+    fn check_devices(&self) -> Vec<HostFault> {
         let mut devices = lock(&self.devices);
         let mut faults = Vec::new();
         let count = devices.len();
-        devices.retain(|name, ManagedDevice { device, reservation }| {
+        devices.retain(|name, ManagedDevice { device, uplink, had_carrier, reservation }| {
+            let has_carrier = Link::by_name(&uplink.device).is_ok_and(|link| link.has_carrier);
+            let has_returned = has_carrier && !*had_carrier;
+            *had_carrier = has_carrier;
             // In this order, since the reservation ends after the process has started.
             let is_needed = reservation.strong_count() > 0 || !self.dir.replica(name).is_dead();
             let result = match is_needed {

@@ -220,7 +220,7 @@ impl<S: Store> Daemon<S> {
     }
 
     fn record_start(&mut self, name: &WorkloadName, number: u64, result: Result<(), Error>) {
-        let failure = result.err().map(|error| StartFailure { number, cause: error.message });
+        let failure = result.err().map(|error| StartFailure { number, cause: error.to_line() });
         if let Some(failure) = &failure {
             tracing::warn!(workload = %name, "{}", failure.cause);
         }
