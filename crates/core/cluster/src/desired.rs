@@ -435,6 +435,8 @@ pub enum EventKind {
     RecordRepaired,
     /// A second daemon has started with the name of a running one.
     HostCloned,
+    /// A failover or a switchover that an earlier version has logged.
+    Moved,
     /// A backup has taken over, because the primary or its host has failed.
     FailedOver,
     /// The primary has handed over to a backup, for a switchover, a migration or a drain.

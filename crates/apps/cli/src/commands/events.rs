@@ -55,6 +55,7 @@ impl FromStr for Filter {
             ("type", "container" | "workload") => Self::Type("container"),
             ("type", "host") => Self::Type("host"),
             ("event", "die") => Self::Kinds(vec![EventKind::Exited, EventKind::Stopped, EventKind::Restarted]),
+            ("event", "moved") => Self::Kinds(vec![EventKind::Moved, EventKind::FailedOver, EventKind::SwitchedOver]),
             ("event", name) => match DOCKER_ACTIONS.iter().find(|(_, action)| *action == name) {
                 Some((kind, _)) => Self::Kinds(vec![*kind]),
                 None => Self::Kinds(vec![serde_json::from_value(json!(name)).map_err(|error| error.to_string())?]),

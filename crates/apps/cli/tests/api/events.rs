@@ -145,4 +145,5 @@ fn failover_and_switchover_differ_and_have_their_pauses() {
     let switchovers = events("switched-over");
     let expected = format!("vm has switched over from {second} to {first}, with a pause of ");
     assert!(switchovers.lines().count() == 1 && switchovers.contains(&expected), "{switchovers}");
+    assert_eq!(events("moved"), failovers + &switchovers);
 }
