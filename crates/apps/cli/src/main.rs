@@ -3,7 +3,9 @@
 // Nothing in a binary is reachable from outside; `pub` means "visible to the other modules".
 #![allow(unreachable_pub)]
 
+mod colour;
 mod commands;
+mod completion;
 mod container;
 mod digest_cache;
 mod docker_commands;
@@ -119,7 +121,7 @@ enum Command {
     Switchover(wait::WaitArgs),
     /// Move a replica to another host while the workload runs
     Migrate(protection::MigrateArgs),
-    /// Kill a replica and wait until the workload is protected again
+    /// Kill a replica, print the pause, and wait until the workload is protected again
     TestFailover(protection::TestFailoverArgs),
     /// Pull, build, import, check and list images
     #[command(subcommand)]
@@ -147,8 +149,15 @@ enum Command {
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Print a link that signs in to the dashboard
+    ///
+    /// If the daemon does not listen on TCP yet, it does so from now on, on 127.0.0.1 only.
+    Dashboard(commands::dashboard::DashboardArgs),
     /// Follow the events of the cluster, or print the past ones
     Events(events::EventsArgs),
+    /// Post the events of the cluster to a URL
+    #[command(subcommand)]
+    Webhook(commands::webhook::WebhookCommand),
     /// Serve the HTTP API and the dashboard on TCP, and manage their tokens
     #[command(subcommand)]
     Api(api::ApiCommand),
@@ -165,6 +174,9 @@ enum Command {
     /// Run Redis on a local cluster, and kill its hosts in turn
     Demo(pollux_demo::DemoArgs),
     /// Print the completion script for a shell
+    ///
+    /// The script also completes the names of workloads, hosts and volumes. It must come from the installed version, so
+    /// let the shell load it at each start, as with `source <(pollux completion bash)`.
     Completion {
         /// The shell
         shell: clap_complete::Shell,
@@ -284,6 +296,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Ps(args) => list::ps(&args, global),
         Command::Stats(args) => stats::run(&args, global),
         Command::Port(args) => inspect::port(&args, global),
+        Command::Dashboard(args) => commands::dashboard::run(&args, global),
         Command::Events(args) => events::run(&args, global),
         Command::Images(args) => image_cache::list(args, global),
         Command::Pull(args) => image_cache::pull(&args, global),
@@ -298,8 +311,9 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
         Command::Runner(command) => runner::run(&command, global),
+        Command::Webhook(command) => commands::webhook::run(command, global),
         Command::Api(command) => api::run(command, global),
-        Command::Completion { shell } => manual::completion(shell),
+        Command::Completion { shell } => completion::print_script(shell),
         Command::Manual { directory } => manual::manual(&directory),
     }
     .map(|()| 0)
@@ -324,6 +338,7 @@ fn usage_error(error: &Error) -> ExitCode {
 fn main() -> ExitCode {
     pollux_native::run_if_guest_process();
     commands::image_installer::exit_with_parent();
+    completion::run_if_requested();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if stdout_panic_cause(panic.payload()).is_none() {

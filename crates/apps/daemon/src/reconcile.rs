@@ -315,7 +315,13 @@ impl<S: Store> Daemon<S> {
         let trust = self.dir.trust();
         let local_record = hosts.iter().find(|host| host.name == self.config.name);
         if let Some(local_record) = local_record
-            && let Err(error) = members::update_own_record(&trust, &self.config.address, &mut self.store, local_record)
+            && let Err(error) = members::update_own_record(
+                &trust,
+                &self.config.address,
+                self.config.rack.as_deref(),
+                &mut self.store,
+                local_record,
+            )
         {
             tracing::warn!(error = %error_line(&error), "cannot publish this host's key and address");
         }
@@ -333,10 +339,11 @@ impl<S: Store> Daemon<S> {
         self.trust_error = error;
     }
 
-    /// Logs events for hosts that go down or come up. Only the live host whose name sorts first does this.
+    /// Logs events for hosts that go down or come up. Only the first host that was up before and after does this.
     fn log_host_changes(&mut self, previously_alive: &BTreeSet<HostName>) -> Result<(), Error> {
+        let first_host = self.alive.intersection(previously_alive).next();
         // A daemon that has just started sees every host for the first time.
-        if self.alive.first() != Some(&self.config.name) || self.started.elapsed() < HEARTBEAT_TIMEOUT {
+        if first_host != Some(&self.config.name) || self.started.elapsed() < HEARTBEAT_TIMEOUT {
             return Ok(());
         }
         let down = previously_alive.difference(&self.alive).map(|host| (host, EventKind::HostDown, "down"));

@@ -1,4 +1,4 @@
-//! The types that only the HTTP API of a daemon uses: jobs, hosts as a list, tokens and the listener.
+//! The types that only the HTTP API of a daemon uses: jobs, hosts as a list, tokens, the listener and the webhook.
 
 use crate::error::Error;
 use crate::spec::Strategy;
@@ -105,6 +105,9 @@ pub struct HostLoss {
     /// The primary would continue, and get a new backup if a host is eligible.
     pub loses_backup: Vec<String>,
     pub stops: Vec<String>,
+    /// They would continue, but the clients that dial this host's published ports would get no reply.
+    #[serde(default)]
+    pub loses_clients: Vec<String>,
     /// Whether the store would fail too, and so decide no failover.
     pub stops_store: bool,
 }
@@ -173,4 +176,27 @@ pub struct ListenerInfo {
     pub url: Option<String>,
     /// The certificate of the cluster's CA, as PEM text.
     pub ca: String,
+}
+
+/// Where the cluster posts its events.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct WebhookSettings {
+    /// `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH][?QUERY]`, of at most 2,048 bytes. It cannot be read again.
+    pub url: String,
+}
+
+/// The cluster's webhook, without the parts of its URL that may be secret.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WebhookInfo {
+    /// `SCHEME://HOST[:PORT]` of the URL.
+    pub origin: String,
+    /// The host that posts the events.
+    pub sender: HostName,
+    /// The number of events that the receiver has not accepted yet.
+    pub pending: u64,
+    /// Why the last attempt has failed. `null` if it has succeeded.
+    pub error: Option<String>,
 }

@@ -169,6 +169,13 @@ pub struct HostInfo {
     pub unpromised_bytes: Option<u64>,
     /// The workloads that have a replica process there.
     pub workloads: Vec<String>,
+    /// Those of them whose process is about to become a backup.
+    #[serde(default)]
+    pub joining: Vec<String>,
+    /// The only address on which it publishes ports, if it does not use all.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub publish_address: Option<std::net::IpAddr>,
     pub if_lost: HostLoss,
     /// Where its daemon serves the HTTP API and the dashboard, or did when it was last up.
     pub api_url: Option<String>,
@@ -179,7 +186,7 @@ impl HostInfo {
     #[must_use]
     pub fn is_up(&self) -> bool {
         match self.state {
-            HostState::Up | HostState::Draining => true,
+            HostState::Up | HostState::Draining | HostState::Suspect => true,
             HostState::Faulty => self.software.is_some(),
             HostState::Down => false,
         }
@@ -223,6 +230,8 @@ pub enum HostState {
     Draining,
     /// Its disk or its link does not work. Its replicas move to sound hosts.
     Faulty,
+    /// A workload has failed over from it, and its daemon has not reported since. Within seconds it is up or down.
+    Suspect,
     /// Its daemon has not reported for three seconds.
     Down,
 }
@@ -239,7 +248,7 @@ pub struct LoggedEvent {
     pub subject: String,
     #[serde(flatten)]
     pub event: Event,
-    /// For an event `moved`, if a backup has taken over.
+    /// For the events `failed-over` and `switched-over`, if the new primary has measured the phases.
     pub takeover: Option<Takeover>,
 }
 
@@ -276,6 +285,15 @@ impl Takeover {
     #[must_use]
     pub fn gap_ns(&self) -> u64 {
         self.detect_ns + self.claim_ns + self.replay_ns + self.resume_ns
+    }
+}
+
+/// Writes the gap and its phases, such as `14.1 ms: detect 10.0 ms, claim 3.8 ms, replay 0.1 ms, resume 0.2 ms`.
+impl fmt::Display for Takeover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ms = |ns: u64| format!("{:.1} ms", ns as f64 / 1e6);
+        write!(f, "{}: detect {}, claim {}, ", ms(self.gap_ns()), ms(self.detect_ns), ms(self.claim_ns))?;
+        write!(f, "replay {}, resume {}", ms(self.replay_ns), ms(self.resume_ns))
     }
 }
 

@@ -435,8 +435,12 @@ pub enum EventKind {
     RecordRepaired,
     /// A second daemon has started with the name of a running one.
     HostCloned,
-    /// The primary is on another host, after a failover or a switchover.
+    /// A failover or a switchover that an earlier version has logged.
     Moved,
+    /// A backup has taken over, because the primary or its host has failed.
+    FailedOver,
+    /// The primary has handed over to a backup, for a switchover, a migration or a drain.
+    SwitchedOver,
     /// Clients cannot reach the primary, so it moves.
     Unreachable,
     /// A host was chosen for the backup.
@@ -460,6 +464,8 @@ pub enum EventKind {
     LimitReached,
     HostDown,
     HostUp,
+    /// An operator has set the cluster's webhook. It is the first event that a new webhook receives.
+    WebhookSet,
 }
 
 #[cfg(test)]

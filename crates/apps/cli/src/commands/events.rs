@@ -55,6 +55,7 @@ impl FromStr for Filter {
             ("type", "container" | "workload") => Self::Type("container"),
             ("type", "host") => Self::Type("host"),
             ("event", "die") => Self::Kinds(vec![EventKind::Exited, EventKind::Stopped, EventKind::Restarted]),
+            ("event", "moved") => Self::Kinds(vec![EventKind::Moved, EventKind::FailedOver, EventKind::SwitchedOver]),
             ("event", name) => match DOCKER_ACTIONS.iter().find(|(_, action)| *action == name) {
                 Some((kind, _)) => Self::Kinds(vec![*kind]),
                 None => Self::Kinds(vec![serde_json::from_value(json!(name)).map_err(|error| error.to_string())?]),
@@ -66,8 +67,20 @@ impl FromStr for Filter {
 
 /// Returns what the event is about, by Docker's name.
 fn subject_type(event: &LoggedEvent) -> &'static str {
-    use EventKind::{HostCloned, HostDown, HostUp, StoreRestored};
-    if matches!(event.event.kind, HostCloned | HostDown | HostUp | StoreRestored) { "host" } else { "container" }
+    use EventKind::{HostCloned, HostDown, HostUp, StoreRestored, WebhookSet};
+    if matches!(event.event.kind, HostCloned | HostDown | HostUp | StoreRestored | WebhookSet) {
+        "host"
+    } else {
+        "container"
+    }
+}
+
+/// Returns the event's text, and for a takeover the pause and its phases.
+pub fn describe(event: &LoggedEvent) -> String {
+    match &event.takeover {
+        Some(takeover) => format!("{}, with a pause of {takeover}", event.event.text),
+        None => event.event.text.clone(),
+    }
 }
 
 impl Filter {
@@ -123,13 +136,13 @@ pub fn run(args: &EventsArgs, global: &GlobalArgs) -> Result<()> {
         let docker_name = DOCKER_ACTIONS.iter().find(|(kind, _)| *kind == event.event.kind).map(|(_, action)| *action);
         let action = docker_name.or(own_name.as_str()).unwrap_or_default();
         let Some(format) = &format else {
-            let line = format!("{time} {} {action} {} ({})", subject_type(event), event.subject, event.event.text);
+            let line = format!("{time} {} {action} {} ({})", subject_type(event), event.subject, describe(event));
             return global.print(event, sanitize(&line));
         };
         let actor = json!({ "ID": event.subject, "Attributes": { "name": event.subject } });
         let fields = json!({
             "Type": subject_type(event), "Action": action, "Status": action, "ID": event.subject, "Actor": actor,
-            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": sanitize(&event.event.text),
+            "Time": event.at_ms / 1000, "TimeNano": time.0, "Text": sanitize(&describe(event)),
         });
         println!("{}", format.render(&fields)?);
         Ok(())

@@ -25,7 +25,7 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 30] = [
+const EXEMPT_COMMANDS: &[&str] = &[
     "image",
     "images",
     "pull",
@@ -57,6 +57,8 @@ const EXEMPT_COMMANDS: [&str; 30] = [
     "completion",
     // These act on the daemon, or through the commands that have rows. The modules `api` and `images` test them.
     "api",
+    "dashboard",
+    "webhook",
     "compose",
 ];
 
@@ -93,6 +95,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("debug gdb", [KeepsPair(gdb); 2]),
     ("runner upgrade", [Refused("runner upgrade vm"), KeepsPair(upgrade_runner)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
+    ("cluster set", [KeepsPair(change_host_settings); 2]),
     ("events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
@@ -102,7 +105,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("protect", [KeepsPair(change_strategy); 2]),
     ("unprotect", [ChangesPair(unprotect); 2]),
     ("switchover", [ChangesPair(|s| moves_primary(s, "switchover vm", s.hosts[1])); 2]),
-    ("test-failover", [ChangesPair(|s| moves_primary(s, "test-failover vm", s.hosts[1])); 2]),
+    ("test-failover", [ChangesPair(test_failover); 2]),
     (
         "migrate",
         [ChangesPair(|s| moves_primary(s, &format!("migrate vm --to {}", host_name(s.hosts[2])), s.hosts[2])); 2],
@@ -358,11 +361,25 @@ fn hosts(s: &mut TestWorkload<'_>) {
     assert_eq!(hosts.matches(r#""workloads":["vm"]"#).count(), 2, "{hosts}");
 }
 
+/// The change restarts the daemon of the primary's host.
+fn change_host_settings(s: &mut TestWorkload<'_>) {
+    let before = s.hosts;
+    let pid = s.status().pid;
+    s.cluster.run_ok(before[0], &["cluster", "set", "--memory", "3G"]);
+    eventually("the other hosts know the memory", || {
+        let hosts = s.cluster.client(before[2]).daemon().hosts().ok()?.hosts;
+        hosts[before[0]].memory_bytes.filter(|bytes| *bytes == 3 << 30)
+    });
+    assert_eq!(s.wait_and_check(), before);
+    assert_eq!(s.status().pid, pid);
+}
+
 fn events(s: &mut TestWorkload<'_>) {
     assert_eq!(s.json("events --until 0s -f event=create")["subject"], "vm");
     let kind = match s.scenario {
         Scenario::Fresh => "started",
-        Scenario::Failover | Scenario::Switchover => "moved",
+        Scenario::Failover => "failed-over",
+        Scenario::Switchover => "switched-over",
         Scenario::Reprotection => "backup-lost",
     };
     let events = || s.cluster.run_ok(s.hosts[2], &["--json", "events", "--until=0s"]);
@@ -434,6 +451,14 @@ fn moves_primary(s: &mut TestWorkload<'_>, args: &str, to: usize) {
     assert_eq!(s.wait_and_check()[0], to);
 }
 
+fn test_failover(s: &mut TestWorkload<'_>) {
+    let backup = s.hosts[1];
+    let result = s.json("test-failover vm");
+    assert_eq!(result["primary"], host_name(backup));
+    assert!(result["takeover"]["claim_ns"].as_u64() > Some(0), "{result}");
+    assert_eq!(s.wait_and_check()[0], backup);
+}
+
 fn drain(s: &mut TestWorkload<'_>) {
     let drained = s.hosts[0];
     s.json(&format!("cluster drain {}", host_name(drained)));
@@ -449,7 +474,7 @@ fn stop(s: &mut TestWorkload<'_>) {
 
 fn doctor(s: &mut TestWorkload<'_>) {
     let report = s.cluster.run_ok(s.hosts[2], &["doctor"]);
-    assert_eq!(report.matches("stops nothing").count(), 3, "{report}");
+    assert_eq!(report.matches("stops no workload, but clients that dial vm there get no reply").count(), 3, "{report}");
 }
 
 /// Continues from the copy of the last primary, which loses nothing and so needs no confirmation.
