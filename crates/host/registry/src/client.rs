@@ -16,24 +16,41 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, applicati
 /// How many bytes of a blob must arrive within the timeout.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Asks the mirrors, and then the registry, for the configuration of an image. Downloads no layer.
+/// What a registry tells about an image without a download of its layers.
+#[derive(Clone, Debug, Default)]
+pub struct RemoteImage {
+    pub config: ImageConfig,
+    /// The total size of the layers as the registry stores them, which is usually compressed.
+    pub layer_bytes: u64,
+}
+
+/// Like [`fetch_image`], and returns only the configuration.
+///
+/// Fails as that does.
+pub fn fetch_config(name: &ImageName, settings: &RegistrySettings) -> Result<ImageConfig, RegistryError> {
+    Ok(fetch_image(name, settings)?.config)
+}
+
+/// Asks the mirrors, and then the registry, for the configuration and the size of an image. Downloads no layer.
 ///
 /// A mirror that fails is skipped. Fails with the registry's error: `NotFound`, `Denied`, `Certificate`, `Connection`,
 /// `Unavailable`, `Response` or `DigestMismatch`. It fails with `Image` if the image is invalid or not for
 /// linux/amd64, and with `InvalidSetting` if a certificate file is unusable.
-pub fn fetch_config(name: &ImageName, settings: &RegistrySettings) -> Result<ImageConfig, RegistryError> {
+pub fn fetch_image(name: &ImageName, settings: &RegistrySettings) -> Result<RemoteImage, RegistryError> {
     for mirror in settings.mirrors_of(&name.registry) {
         // The registry itself has the last word.
-        if let Ok(config) = Session::new(name, mirror, settings).and_then(|mut session| session.config(name)) {
-            return Ok(config);
+        if let Ok(image) = Session::new(name, mirror, settings).and_then(|mut session| session.image(name)) {
+            return Ok(image);
         }
     }
-    Session::new(name, &name.registry, settings)?.config(name)
+    Session::new(name, &name.registry, settings)?.image(name)
 }
 
 impl Session {
-    fn config(&mut self, name: &ImageName) -> Result<ImageConfig, RegistryError> {
-        let blob = self.manifest(name)?.1.config.ok_or(OciError::NotAnImage)?;
+    fn image(&mut self, name: &ImageName) -> Result<RemoteImage, RegistryError> {
+        let manifest = self.manifest(name)?.1;
+        let layer_bytes = manifest.layers.iter().map(|layer| layer.size).fold(0, u64::saturating_add);
+        let blob = manifest.config.ok_or(OciError::NotAnImage)?;
         blob.blob_path()?;
         let bytes = retry(self.retry_policy, || {
             let response = self.get(&format!("blobs/{}", blob.digest), &[])?;
@@ -42,7 +59,7 @@ impl Session {
         if oci::content_digest(&bytes[..])? != blob.digest {
             return Err(self.digest_mismatch());
         }
-        Ok(oci::parse_configuration(&bytes)?)
+        Ok(RemoteImage { config: oci::parse_configuration(&bytes)?, layer_bytes })
     }
 
     fn digest_mismatch(&self) -> RegistryError {

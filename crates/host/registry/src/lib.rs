@@ -15,7 +15,7 @@ mod retry;
 mod settings;
 mod store;
 
-pub use client::fetch_config;
+pub use client::{RemoteImage, fetch_config, fetch_image};
 pub use name::ImageName;
 pub use settings::RegistrySettings;
 pub use store::{ImageStore, StoredImage};
@@ -38,6 +38,9 @@ pub enum RegistryError {
     /// The store has no such image.
     #[error("this host has no such image")]
     NotStored,
+    /// Neither the caller nor the archive gives the image a name.
+    #[error("the archive has no name for the image")]
+    Unnamed,
     /// The registry needs a login. Docker Hub also responds so for a repository that does not exist.
     #[error("{registry} denies access {cause}")]
     Denied { registry: String, cause: String },
@@ -73,6 +76,7 @@ impl Hint for RegistryError {
             Self::InvalidName { .. } => Some("write [REGISTRY/]NAME[:TAG]; a file must end in .toml".into()),
             Self::NotFound { .. } => Some("check the name and the tag; a program of this host goes after `--`".into()),
             Self::NotStored => Some("`pollux image ls` lists the images".into()),
+            Self::Unnamed => Some("add --tag NAME".into()),
             Self::Denied { registry, .. } => {
                 Some(format!("check the name; for a private image, run `docker login {registry}`"))
             }

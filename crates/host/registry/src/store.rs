@@ -16,7 +16,8 @@ use pollux_image::oci::{self, ContainerImage, OciError, Scratch};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -24,6 +25,8 @@ use std::time::{Duration, SystemTime};
 const INDEX_FILE: &str = "index.json";
 const ROOTS: &str = "roots";
 const BLOBS: &str = "blobs/sha256";
+/// How much of a stream is stored between two checks of its size.
+const STREAM_CHUNK_BYTES: u64 = 16 << 20;
 
 /// An image under one of its names.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -117,11 +120,16 @@ impl ImageStore {
         let _ = File::open(self.archive(image)).and_then(|file| file.set_modified(SystemTime::now()));
     }
 
-    fn lock(&self, progress: &mut dyn Progress) -> Result<File, RegistryError> {
+    fn create_directories(&self) -> io::Result<()> {
         // A private image is as confidential as the login for it.
         for directory in [ROOTS, BLOBS] {
             DirBuilder::new().recursive(true).mode(0o700).create(self.directory.join(directory))?;
         }
+        Ok(())
+    }
+
+    fn lock(&self, progress: &mut dyn Progress) -> Result<File, RegistryError> {
+        self.create_directories()?;
         Ok(pollux_image::lock(&self.directory, progress).map_err(io::Error::other)?)
     }
 
@@ -195,13 +203,55 @@ impl ImageStore {
         let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let default_name = image.name().or(file_name.split('.').next()).unwrap_or_default();
         let name = name.map_or_else(|| default_name.parse(), Ok)?;
+        self.add_imported(&name, image, &scratch)
+    }
+
+    /// Like [`ImageStore::import`], for an archive that can be read only once, such as a pipe. It is read to its end.
+    ///
+    /// Fails as that does, with `Store` if `archive` fails, and with `Unnamed` if the image gets no name.
+    pub fn import_stream(
+        &self,
+        archive: &mut dyn Read,
+        name: Option<ImageName>,
+        progress: &mut dyn Progress,
+    ) -> Result<StoredImage, RegistryError> {
+        // The lock is taken later, because the writer of a pipe may take long.
+        self.create_directories()?;
+        let scratch = Scratch::new(&self.directory)?;
+        progress.step("reading the archive", 1, 2);
+        let mut file = tempfile::tempfile_in(&self.directory)?;
+        let mut total_bytes = 0;
+        loop {
+            let bytes = io::copy(&mut archive.take(STREAM_CHUNK_BYTES), &mut file)?;
+            total_bytes += bytes;
+            scratch.check_size(total_bytes)?;
+            if bytes < STREAM_CHUNK_BYTES {
+                break;
+            }
+        }
+        let _lock = self.lock(progress)?;
+        progress.step("merging the layers", 2, 2);
+        let image = ContainerImage::open(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())), &scratch)?;
+        let name = match name {
+            Some(name) => name,
+            None => image.name().ok_or(RegistryError::Unnamed)?.parse()?,
+        };
+        self.add_imported(&name, image, &scratch)
+    }
+
+    fn add_imported(
+        &self,
+        name: &ImageName,
+        image: ContainerImage,
+        scratch: &Scratch,
+    ) -> Result<StoredImage, RegistryError> {
         if name.digest().is_some() {
             return Err(RegistryError::InvalidName {
                 name: name.to_string(),
                 cause: "a digest cannot be chosen".into(),
             });
         }
-        self.add(&name, image, &scratch, None)
+        self.add(name, image, scratch, None)
     }
 
     /// Writes the image's archive unless it exists, and makes `name` refer to it. `pulled` has the registry's digest and
