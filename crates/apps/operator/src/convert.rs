@@ -5,6 +5,7 @@
 //! - A document without a chosen workload keeps its text.
 
 use crate::conflicts::Neighbours;
+use crate::convert_notes::{self, Totals};
 use crate::fields::{Findings, Refusal};
 use crate::pods::claim_names;
 use crate::ports::SetName;
@@ -15,11 +16,11 @@ use k8s_openapi::api::core::v1::PodSpec;
 use pollux_api::{Error, ErrorCode};
 use pollux_kubernetes::pod::ImageCommand;
 use pollux_kubernetes::{API_VERSION, KIND};
-use pollux_registry::{ImageName, RegistrySettings};
+use pollux_registry::{ImageName, RegistrySettings, RemoteImage};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,7 +42,7 @@ pub(crate) struct Settings {
     /// Set a key of spec.protection, such as failureTimeout=1s; may be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) protection: Vec<String>,
-    /// Ask no registry for the images' commands, and leave that to the pods
+    /// Ask no registry: leave the images' commands to the pods, and do not check their sizes
     #[arg(long)]
     pub(crate) offline: bool,
 }
@@ -68,17 +69,16 @@ pub(crate) fn run(settings: &Settings) -> Result<()> {
         }
         _ => std::io::read_to_string(std::io::stdin()).context("cannot read standard input")?,
     };
-    let conversion = convert(&input, settings, fetch_image_command)?;
+    let conversion = convert(&input, settings, fetch_image)?;
     for note in conversion.notes {
         eprintln!("{note}");
     }
     std::io::stdout().write_all(conversion.manifests.as_bytes()).context("cannot write the manifests")
 }
 
-fn fetch_image_command(image: &str) -> Result<ImageCommand> {
+fn fetch_image(image: &str) -> Result<RemoteImage> {
     let name: ImageName = image.parse()?;
-    let config = pollux_registry::fetch_config(&name, &RegistrySettings::from_env()?)?;
-    Ok(ImageCommand { entrypoint: config.entrypoint, command: config.command, stop_signal: config.stop_signal })
+    Ok(pollux_registry::fetch_image(&name, &RegistrySettings::from_env()?)?)
 }
 
 /// Splits `input` at the lines that start with `---`, as kubectl does.
@@ -250,47 +250,56 @@ fn check_references(plain: &Value, workload: &Workload, others: &[&Value], findi
     }
 }
 
-/// Returns what the operator would find for `set`, which replaces `plain` among `all`.
-fn review(plain: &Value, set: &Value, all: &[Value]) -> Result<Findings> {
+/// Maps `set` as the operator would.
+fn to_workload(set: &Value) -> Result<Workload, Vec<Refusal>> {
     let namespace = Some(text_at(set, "/metadata/namespace")).filter(|name| !name.is_empty()).unwrap_or("default");
-    let name = SetName { namespace: namespace.into(), name: name_of(set).into() };
-    let workload = match Workload::new(&name, set) {
-        Ok(workload) => workload,
-        Err(refusals) => return Ok(Findings { refusals, differences: Vec::new() }),
-    };
+    Workload::new(&SetName { namespace: namespace.into(), name: name_of(set).into() }, set)
+}
+
+/// Returns what the operator would find for `workload`, which replaces `plain` among `all`, and what that costs.
+fn review(plain: &Value, workload: &Workload, all: &[Value], totals: &mut Totals) -> Result<Findings> {
     let near = same_namespace(plain, all);
     let neighbours =
         Neighbours { services: parse_kind(&near)?, policies: parse_kind(&near)?, budgets: parse_kind(&near)? };
-    let mut findings = neighbours.review(&workload);
-    check_references(plain, &workload, &near, &mut findings);
+    let mut findings = neighbours.review(workload);
+    check_references(plain, workload, &near, &mut findings);
+    findings.differences.extend(totals.add(workload, &parse_kind(&near)?));
+    findings.differs(convert_notes::lost_data(workload));
     Ok(findings)
 }
 
-/// Reads each image's configuration once.
-struct ImageCommands<F> {
+/// Asks for each image once.
+struct Images<F> {
     fetch: F,
-    known: BTreeMap<String, Option<ImageCommand>>,
+    known: BTreeMap<String, Option<RemoteImage>>,
+    warnings: Vec<String>,
 }
 
-impl<F: Fn(&str) -> Result<ImageCommand>> ImageCommands<F> {
-    /// Gives `set` the commands of its images. A container with a `command` still needs the stop signal.
-    fn add_to(&mut self, set: &mut Value, notes: &mut Vec<String>) {
-        let pod = PodSpec::deserialize(&set["spec"]["template"]["spec"]).unwrap_or_default();
-        let containers = pod.containers.into_iter().chain(pod.init_containers.unwrap_or_default());
-        for image in BTreeSet::from_iter(containers.filter_map(|container| container.image)) {
-            if !self.known.contains_key(&image) {
-                let result = (self.fetch)(&image);
+impl<F: Fn(&str) -> Result<RemoteImage>> Images<F> {
+    /// Checks the images of `workload`, and gives its `set` their commands. A container with a `command` still needs the
+    /// stop signal.
+    fn add_to(&mut self, set: &mut Value, workload: &Workload, findings: &mut Findings) {
+        for container in &workload.containers {
+            let name = &container.config.image;
+            if !self.known.contains_key(name) {
+                let result = (self.fetch)(name);
                 if let Err(error) = &result {
-                    notes.push(format!(
-                        "warning: cannot read the command of {image}: {error:#}; \
+                    self.warnings.push(format!(
+                        "warning: cannot read the command of {name}: {error:#}; its size is not checked, and \
                          a container without a `command` starts only if its pod can reach the registry"
                     ));
                 }
-                self.known.insert(image.clone(), result.ok());
+                self.known.insert(name.clone(), result.ok());
             }
-            if let Some(command) = &self.known[&image] {
-                set["spec"]["imageCommands"][&image] = json!(command);
-            }
+            let Some(image) = &self.known[name] else { continue };
+            convert_notes::check_image(workload, container, image, findings);
+            let config = image.config.clone();
+            let command = ImageCommand {
+                entrypoint: config.entrypoint,
+                command: config.command,
+                stop_signal: config.stop_signal,
+            };
+            set["spec"]["imageCommands"][name] = json!(command);
         }
     }
 }
@@ -310,11 +319,11 @@ fn is_chosen(object: &Value, names: &[String], notes: &mut Vec<String>) -> bool 
     replicas <= 1
 }
 
-/// `fetch` reads the configuration of an image. The error has all refusals.
+/// `fetch` asks the registry of an image. The error has all refusals.
 pub(crate) fn convert(
     input: &str,
     settings: &Settings,
-    fetch: impl Fn(&str) -> Result<ImageCommand>,
+    fetch: impl Fn(&str) -> Result<RemoteImage>,
 ) -> Result<Conversion> {
     let protection = parse_protection(&settings.protection)?;
     let mut documents = parse_documents(input)?;
@@ -325,13 +334,24 @@ pub(crate) fn convert(
     }
     let mut notes = Vec::new();
     let mut refusals = Vec::new();
+    let mut totals = Totals::default();
+    let mut images = Images { fetch, known: BTreeMap::new(), warnings: Vec::new() };
     for document in &mut documents {
         for object in &mut document.objects {
             if !is_chosen(object, &settings.names, &mut notes) {
                 continue;
             }
-            let set = to_set(object, &protection)?;
-            let findings = review(object, &set, &all)?;
+            let mut set = to_set(object, &protection)?;
+            let findings = match to_workload(&set) {
+                Ok(workload) => {
+                    let mut findings = review(object, &workload, &all, &mut totals)?;
+                    if !settings.offline {
+                        images.add_to(&mut set, &workload, &mut findings);
+                    }
+                    findings
+                }
+                Err(refusals) => Findings { refusals, differences: Vec::new() },
+            };
             let title = title(object);
             refusals.extend(findings.refusals.iter().map(|refusal| format!("  {title}: {refusal}")));
             notes.push(format!("{title} becomes a ProtectedSet, which differs from its pod:"));
@@ -347,7 +367,11 @@ pub(crate) fn convert(
     if !documents.iter().any(|document| document.is_changed) {
         bail!("the manifests have no StatefulSet or Deployment with at most one replica");
     }
-    let mut images = ImageCommands { fetch, known: BTreeMap::new() };
+    notes.push(totals.to_string());
+    notes.extend(images.warnings);
+    if settings.offline {
+        notes.push("warning: with --offline, the sizes of the images are not checked".into());
+    }
     let mut manifests = String::new();
     for document in documents {
         if !document.is_changed {
@@ -357,10 +381,7 @@ pub(crate) fn convert(
             }
             continue;
         }
-        for mut object in document.objects {
-            if object["kind"] == KIND && !settings.offline {
-                images.add_to(&mut object, &mut notes);
-            }
+        for object in document.objects {
             // JSON is YAML, and no version of YAML gives its strings another type.
             manifests += &format!("---\n{object:#}\n");
         }

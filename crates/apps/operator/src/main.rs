@@ -13,6 +13,7 @@
 //! | [`controller`] | watches the cluster, and reconciles one set at a time |
 //! | [`gateway`] | carries the connections of one node's clients to the sets |
 //! | [`convert`] | turns the plain workloads of manifests into sets, with the operator's checks |
+//! | [`convert_notes`] | what a conversion costs, and which data it loses |
 //! | [`conflicts`] | finds the objects that would treat a set differently from a StatefulSet |
 //! | [`policies`] | applies NetworkPolicies to a set |
 //! | [`data`] | decides when data moves between plain claims and a set |
@@ -28,6 +29,7 @@
 mod conflicts;
 mod controller;
 mod convert;
+mod convert_notes;
 mod data;
 mod endpoints;
 mod fields;

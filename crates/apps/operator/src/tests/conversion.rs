@@ -2,7 +2,7 @@
 
 use crate::convert::{Conversion, Settings, convert};
 use anyhow::{Result, bail};
-use pollux_kubernetes::pod::ImageCommand;
+use pollux_registry::RemoteImage;
 use serde_json::{Value, json};
 
 const SERVICE: &str = "# Source: a comment\napiVersion: v1\nkind: Service\nmetadata: { name: web }\n";
@@ -26,11 +26,16 @@ spec:
     )
 }
 
-fn fetch(image: &str) -> Result<ImageCommand> {
-    if image != "web" {
-        bail!("the registry is down");
+fn fetch(name: &str) -> Result<RemoteImage> {
+    let mut image = RemoteImage::default();
+    match name {
+        "web" => image.config.entrypoint = vec!["serve".into()],
+        "db" => image.config.volumes = vec!["/data".into(), "/logs".into()],
+        "large" => image.layer_bytes = 2 << 30,
+        "huge" => image.layer_bytes = 5 << 30,
+        _ => bail!("the registry is down"),
     }
-    Ok(ImageCommand { entrypoint: vec!["serve".into()], ..ImageCommand::default() })
+    Ok(image)
 }
 
 fn run(input: &str, settings: Settings) -> Result<Conversion, String> {
@@ -87,6 +92,38 @@ fn names_choose_the_workloads() {
     assert!(conversion.notes.last().is_some_and(|note| note.contains("warning: cannot read the command of b")));
     assert!(named("many").is_err_and(|error| error.contains("spec.replicas")));
     assert!(named("other").is_err_and(|error| error.contains("with the name other")));
+}
+
+#[test]
+fn notes_have_the_cost_and_the_data_that_is_lost() {
+    let claim = "---\napiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: { name: files }\n\
+        spec: { resources: { requests: { storage: 30Gi } } }\n";
+    let volumes = "volumes: [{ name: v, persistentVolumeClaim: { claimName: files } }, { name: tmp, emptyDir: {} }]";
+    let mounts = "name: c, volumeMounts: [{ name: v, mountPath: /data }, { name: tmp, mountPath: /logs }],";
+    let workloads = deployment("db", 1, volumes).replace("name: c,", mounts) + &deployment("web", 0, "");
+    let notes = |input: &str| run(input, Settings::default()).expect("convert").notes.join("\n");
+    let text = notes(&format!("{claim}{workloads}"));
+    let (db, web) = text.split_once("Deployment/web").expect("both are converted");
+    for part in ["3 pods gets a new claim of 44.6 GiB", "1.0 GiB for all emptyDirs", "emptyDirs tmp is", "\"/logs\""] {
+        assert!(db.contains(part), "{part}: {db}");
+    }
+    assert!(!db.contains("\"/data\"") && !db.contains("It has no claim"), "{db}");
+    for part in ["0 replicas", "It has no claim", "files is deleted", "2 sets with 6 pods, and 133.9 GiB"] {
+        assert!(web.contains(part), "{part}: {web}");
+    }
+    assert!(notes(&workloads).contains("claims outside these manifests"));
+}
+
+#[test]
+fn image_that_may_exceed_a_root_file_system_is_reported() {
+    let error = run(&deployment("huge", 1, ""), Settings::default()).err().expect("refuse the image");
+    assert!(error.contains("image huge") && error.contains("5.0 GiB"), "{error}");
+    let notes = |name, offline| {
+        run(&deployment(name, 1, ""), Settings { offline, ..Settings::default() }).expect("convert").notes.join("\n")
+    };
+    assert!(notes("large", false).contains("2.0 GiB compressed"));
+    assert!(!notes("web", false).contains("compressed"));
+    assert!(notes("huge", true).contains("not checked"));
 }
 
 #[test]
