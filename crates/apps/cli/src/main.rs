@@ -11,6 +11,7 @@ mod errors;
 mod global;
 mod help;
 mod host_files;
+mod listeners;
 mod logs;
 mod mount_args;
 mod output;

@@ -16,7 +16,9 @@ mod replay;
 mod views;
 mod watch;
 
+pub use native_guest::native_sockets;
 pub use observe::{ObserveArgs, TopArgs, observe, top};
+pub use pollux_view::Socket;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};

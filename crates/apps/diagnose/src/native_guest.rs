@@ -3,7 +3,7 @@
 use crate::guest::{Guest, ThreadStack, no_process};
 use crate::unsupported;
 use anyhow::{Context, Result, bail};
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{Error, ErrorCode, WorkloadClient};
 use pollux_native::NativeMachine;
 use pollux_observer::Kernel;
 use pollux_observer::detect::{Finding, Thresholds, check_view};
@@ -72,6 +72,13 @@ impl LibraryOs for NativeMachine {
     fn exchange(&mut self, query: Vec<u8>) -> Result<Vec<u8>> {
         Ok(self.query(&query))
     }
+}
+
+/// Returns the sockets of a running native workload, as `ss -an` would show them there.
+///
+/// Fails if the replica does not respond, if the caller may not observe it, or if the response is too large or damaged.
+pub fn native_sockets(workload: &WorkloadClient) -> Result<Vec<Socket>> {
+    Ok(InspectClient::observe(workload)?.view()?.sockets)
 }
 
 pub(crate) struct NativeGuest<'a, L> {

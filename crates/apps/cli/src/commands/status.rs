@@ -2,6 +2,7 @@
 
 use super::protection;
 use crate::global::GlobalArgs;
+use crate::listeners::{ClosedPorts, closed_ports};
 use crate::output::{format_time, or_dash, sanitize};
 use anyhow::Result;
 use clap::Args;
@@ -33,6 +34,8 @@ struct WorkloadDetail {
     info: WorkloadInfo,
     replica: Option<ReplicaStatus>,
     unsupported: Vec<UnsupportedSyscall>,
+    /// Empty unless a native workload has shown its sockets.
+    closed_ports: Vec<ClosedPorts>,
 }
 
 /// `replica` is `None` if the process does not respond.
@@ -53,17 +56,28 @@ fn is_as_requested(info: &WorkloadInfo) -> bool {
     }
 }
 
+/// Returns the published ports of a running workload that no client can use.
+fn find_closed_ports(workload: &WorkloadClient, info: &WorkloadInfo) -> Vec<ClosedPorts> {
+    if info.spec.ports.is_empty() || !matches!(info.spec.machine, Machine::Native(_)) {
+        return Vec::new();
+    }
+    // The rest of the status is still useful if the guest is busy, or the caller may not observe it.
+    let sockets = pollux_diagnose::native_sockets(&workload.clone().with_timeout(TIMEOUT));
+    sockets.map(|sockets| closed_ports(&info.spec.ports, &sockets)).unwrap_or_default()
+}
+
 pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
     let Some(name) = &args.name else { return show_host(global).map(|()| 0) };
     let workload = WorkloadClient { side: protection::replica_side(args.backup), ..global.workload(name)? };
     let info = workload.info()?;
     let replica = workload.status().ok();
+    let closed_ports = if replica.is_some() { find_closed_ports(&workload, &info) } else { Vec::new() };
     // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
     let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
         _ => Vec::new(),
     };
-    let detail = WorkloadDetail { info: info.with_hidden_env(), replica, unsupported };
+    let detail = WorkloadDetail { info: info.with_hidden_env(), replica, unsupported, closed_ports };
     global.print(&detail, describe(&detail).join("\n"))?;
     Ok(if is_as_requested(&detail.info) { 0 } else { EXIT_PROBLEM })
 }
@@ -72,7 +86,7 @@ fn format_ms(ns: u64) -> String {
     format!("{:.1} ms", ns as f64 / 1e6)
 }
 
-fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> Vec<String> {
+fn describe(WorkloadDetail { info, replica, unsupported, closed_ports }: &WorkloadDetail) -> Vec<String> {
     let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, sanitize(&info.diagnosis.cause))];
     let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
     add_line("kind", info.kind.to_string());
@@ -133,6 +147,9 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         }
         for (index, port) in info.spec.ports.iter().enumerate() {
             add_line("port", format!("{} -> {}", status.ports.get(index).unwrap_or(&port.host), port.guest_port));
+        }
+        for ports in closed_ports {
+            add_line("warning", ports.to_string());
         }
         let faults =
             status.devices.net_faults.iter().chain(&status.devices.hook_error).chain(&status.devices.address_error);

@@ -218,6 +218,36 @@ fn connection_at_another_host_survives_restarts_of_the_primarys_gateway() {
 }
 
 #[test]
+fn start_fails_while_another_host_cannot_publish_a_port() {
+    let cluster = Cluster::start(2);
+    let port = free_port();
+    let occupant = TcpListener::bind((LocalCluster::publish_address(1), port)).expect("bind the port");
+    let args = service_args(&cluster, "vm", &format!("-p {port}:7000"));
+    // The first start may end before the other host has reported the port.
+    _ = cluster.run(0, &Vec::from_iter(args.iter().map(String::as_str)));
+    eventually("the gateway reports the port", || gateway(&cluster, 1)?.unpublished.pop());
+    eventually("the workload is degraded", || cluster.info(0).diagnosis.cause.contains("cannot listen").then_some(()));
+    let error = cluster.run_expect_err(0, &["start", "vm"]);
+    assert!(error.code == ErrorCode::StateNotReached && error.message.contains("host2 cannot listen"), "{error:?}");
+    drop(occupant);
+    Session::open(1, port).check();
+    cluster.run_ok(0, &["start", "vm"]);
+}
+
+#[test]
+fn status_names_the_published_ports_without_a_listener() {
+    let cluster = Cluster::start(1);
+    let port = free_port();
+    run_service(&cluster, 0, "vm", &format!("-p {port}:7000 -p 7100 -p 7101"));
+    Session::open(0, port).check();
+    let status = eventually("the status has a warning", || {
+        cluster.run(0, &["status", "vm"]).ok().filter(|status| status.contains("listens"))
+    });
+    assert!(status.contains("nothing in the workload listens on ports 7100-7101;"), "{status}");
+    assert_eq!(status.matches("listens").count(), 1, "{status}");
+}
+
+#[test]
 fn ports_come_and_go_without_disturbing_others() {
     let cluster = Cluster::start(1);
     let [port, other] = [(); 2].map(|()| free_port());
@@ -232,12 +262,25 @@ fn ports_come_and_go_without_disturbing_others() {
         );
     }
 
-    let occupant = TcpListener::bind(("127.0.0.1", other)).expect("bind the port");
-    run_service(&cluster, 0, "second", &format!("-p {other}:7000/proxy-v1 -p 7000"));
-    eventually("the gateway reports the port", || {
-        gateway(&cluster, 0)?.unpublished.pop().filter(|(name, _)| name == "second")
-    });
+    let flags = format!("-p {other}:7000/proxy-v1 -p 7000");
+    let occupy = || eventually("the port is free", || TcpListener::bind(("127.0.0.1", other)).ok());
+    let expect_refusal = |args: &[String]| {
+        let error = cluster.run_expect_err(0, &Vec::from_iter(args.iter().map(String::as_str)));
+        assert!(error.code == ErrorCode::NetworkError && error.message.contains("cannot listen"), "{error:?}");
+    };
+    let occupant = occupy();
+    expect_refusal(&service_args(&cluster, "second", &flags));
     drop(occupant);
+    run_service(&cluster, 0, "second", &flags);
+    // The gateway still listens at the next start, which is no conflict.
+    drop(connect(0, other));
+    for args in [&["stop", "--force", "second"][..], &["start", "second"], &["stop", "--force", "second"]] {
+        cluster.run_ok(0, args);
+    }
+    let occupant = occupy();
+    expect_refusal(&["start".into(), "second".into()]);
+    drop(occupant);
+    cluster.run_ok(0, &["start", "second"]);
     let stream = connect(0, other);
     let header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} {other}", stream.local_addr().unwrap().port());
     let proxied = Session::new(stream.try_clone().unwrap(), stream);

@@ -10,6 +10,7 @@ mod checks;
 mod devices;
 mod gateway;
 mod plan;
+mod ports;
 mod subnet;
 mod supervisor;
 
@@ -18,6 +19,7 @@ pub(crate) use allocation::reserve;
 pub(crate) use allocation::restore_gateway;
 pub(crate) use checks::checks;
 pub use gateway::run_gateway;
+pub(crate) use ports::check_ports;
 pub use subnet::Subnet;
 pub(crate) use supervisor::gateway_connections;
 pub use supervisor::{kill_gateway, stop_gateway};

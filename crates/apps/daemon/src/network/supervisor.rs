@@ -50,7 +50,7 @@ pub(crate) fn gateway_connections(dir: &HostDir) -> Result<HostConnections, Erro
 }
 
 /// Returns the process ID of this host's gateway, if it runs.
-fn find_gateway(dir: &HostDir) -> Option<Pid> {
+pub(super) fn find_gateway(dir: &HostDir) -> Option<Pid> {
     let lock = File::open(plan::path(dir, "lock")).ok()?;
     // Without the lock's holder, the saved process ID may be that of another program.
     if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {

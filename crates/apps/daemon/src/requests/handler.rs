@@ -148,6 +148,11 @@ impl<S: Store> Handler<S> {
         let is_restart = matches!(if_running, IfRunning::Restart { .. });
         let snapshot = self.shared.wait_fresh()?;
         let is_running = snapshot.view.primary_host(&records::name(name)?).is_some();
+        if let Some(record) = snapshot.records.known_workload(&records::name(name)?)
+            && record.state.requested.desired == DesiredState::Stopped
+        {
+            self.check_stopped_ports(&record.spec).map_err(|error| error.context(format!("cannot start {name}")))?;
+        }
         let was_stopped = self.change_state(name, &snapshot, |state| {
             let was_stopped = state.requested.desired == DesiredState::Stopped;
             // A start also ends the back-off of a pending restart.
@@ -299,6 +304,8 @@ impl<S: Store> Handler<S> {
             return Err(create_error(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
         }
         upload.check_complete()?;
+        self.check_new_ports(&snapshot, &upload.spec)
+            .map_err(|error| error.context(format!("cannot create {name}")))?;
         let mut spec = upload.spec.clone();
         let volumes = self.plan_volumes(&snapshot, None, &mut spec, Some(&upload))?;
         upload.spec = spec;

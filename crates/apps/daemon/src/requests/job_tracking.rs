@@ -8,7 +8,7 @@ use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, RolloutState, Side, State, WorkloadInfo};
 use pollux_cluster::{
-    ClusterView, Departure, DesiredState, Event, EventKind, HostName, RETURN_TIMEOUT, TaskKind, TaskResult,
+    ClusterView, Departure, DesiredState, Event, EventKind, HostFault, HostName, RETURN_TIMEOUT, TaskKind, TaskResult,
     WorkloadName, WorkloadState,
 };
 use std::collections::BTreeMap;
@@ -33,6 +33,8 @@ struct Tracker {
     started: Instant,
     checked_at: Instant,
     blocked_for: Duration,
+    /// How long the workload has run without one of its ports.
+    unpublished_for: Duration,
     last_diagnosis: Option<(Diagnosis, Instant)>,
     /// The restart count of each workload when it was first seen restarting.
     first_restarts: BTreeMap<String, u64>,
@@ -46,6 +48,7 @@ impl Tracker {
             started: submitted.at,
             checked_at: submitted.at,
             blocked_for: Duration::ZERO,
+            unpublished_for: Duration::ZERO,
             last_diagnosis: None,
             first_restarts: BTreeMap::new(),
         }
@@ -92,6 +95,16 @@ impl Tracker {
              `pollux serve daemon --shutdown` on that host"
         );
         Err(self.error(&self.job.progress).hint(hint))
+    }
+
+    /// Records that `host` cannot publish a port of the running workload. Fails if that lasts.
+    fn check_unpublished(&mut self, host: &HostName, fault: &HostFault, elapsed: Duration) -> Result<bool, Error> {
+        self.unpublished_for += elapsed;
+        self.job.progress = format!("it runs, but {host} {}", fault.cause);
+        if self.unpublished_for <= BLOCKED_TIMEOUT {
+            return Ok(false);
+        }
+        Err(self.error(&self.job.progress).hint(&fault.hint))
     }
 
     /// Like [`Self::check_progress`], for a start. That has succeeded if the workload serves, although no backup follows.
@@ -205,6 +218,13 @@ impl Tracker {
             (Err(error), _) => return Err(snapshot.error.clone().unwrap_or(error)),
         };
         self.job.workload = Some(info.clone());
+        let must_serve = matches!(self.goal, Goal::Started | Goal::Changed(_));
+        if must_serve
+            && info.has_requested_backups()
+            && let Some((host, fault)) = find_port_fault(view, &info.name)
+        {
+            return self.check_unpublished(host, fault, elapsed);
+        }
         let is_reached = match self.goal {
             _ if info.is_stale => false,
             Goal::Running | Goal::Drained(_) => info.has_requested_backups(),
@@ -314,6 +334,21 @@ impl<S: Store> Handler<S> {
         self.jobs.table.send_modify(|table| _ = table.insert(id, (job.clone(), None)));
         Ok(job)
     }
+}
+
+/// Returns a host that is up and cannot publish a port of the workload `name`, and its report of that.
+fn find_port_fault<'a>(view: &'a ClusterView, name: &str) -> Option<(&'a HostName, &'a HostFault)> {
+    // A port that names the address of one host is not expected on the others.
+    let foreign_address = std::io::Error::from(rustix::io::Errno::ADDRNOTAVAIL).to_string();
+    for (host, report) in view.reports.iter().filter(|(host, _)| view.is_alive(host)) {
+        for fault in report.faults.iter().filter(|fault| fault.is_port_unpublished) {
+            let is_own = fault.workload.as_ref().is_some_and(|workload| workload.0 == name);
+            if is_own && !fault.cause.ends_with(&foreign_address) {
+                return Some((host, fault));
+            }
+        }
+    }
+    None
 }
 
 /// Withdraws the task `number`, or returns why it is too late.

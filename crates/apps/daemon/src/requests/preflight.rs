@@ -4,18 +4,18 @@ use crate::host::files;
 use crate::host::space::{Reservation, SPACE_HINT, SpaceRequest};
 use crate::requests::handler::{Handler, find_record};
 use crate::requests::storage::storage_error;
+use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::{sizes, volumes};
-use pollux_api::spec::{MachineKind, Protocol};
-use pollux_api::{ByteSize, Error, ErrorCode};
+use pollux_api::spec::{MachineKind, Port, Protocol};
+use pollux_api::{ByteSize, Error, ErrorCode, Spec};
 use pollux_cluster::space::volume_bytes;
-use pollux_cluster::{ClusterView, HostName};
+use pollux_cluster::{ClusterView, DesiredState, HostName};
 use pollux_fs::copy_with_digest;
 use pollux_storage::volume::{self, VolumeError};
 use pollux_vmm::ErrorExt;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::net::{TcpListener, UdpSocket};
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -60,7 +60,8 @@ impl<S: Store> Handler<S> {
         for (host, _) in view.last_reports(&old.state.name) {
             sizes::check_report(view, host, &new.spec)?;
         }
-        self.check_ports(old, new)?;
+        let is_new = |port: &Port| !old.spec.ports.iter().any(|old_port| old_port.conflicts_with(port));
+        crate::network::check_ports(&self.config, &self.dir, new.spec.ports.iter().copied().filter(is_new))?;
         let known = old.all_digests();
         let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));
         // This host has stored the new files already.
@@ -72,26 +73,32 @@ impl<S: Store> Handler<S> {
         Ok(space)
     }
 
-    /// Fails if this host's gateway could not publish a port that `new` adds.
-    fn check_ports(&self, old: &WorkloadRecord, new: &WorkloadRecord) -> Result<(), Error> {
-        for port in
-            new.spec.ports.iter().filter(|port| !old.spec.ports.iter().any(|old_port| old_port.conflicts_with(port)))
-        {
-            let mut address = port.host;
-            if address.ip().is_unspecified() {
-                address.set_ip(self.config.network.publish_address.unwrap_or(address.ip()));
-            }
-            let error = match port.protocol {
-                Protocol::Udp => UdpSocket::bind(address).err(),
-                Protocol::Tcp | Protocol::ProxyV1 | Protocol::ProxyV2 => TcpListener::bind(address).err(),
-            };
-            // The address may be another host's.
-            if let Some(error) = error.filter(|error| error.kind() != ErrorKind::AddrNotAvailable) {
-                let message = format!("{} cannot listen on {address}: {error}", self.config.name);
-                return Err(Error::new(ErrorCode::NetworkError, message).hint("choose another port"));
+    /// Fails if this host could not publish a port of the new workload `spec`.
+    pub(crate) fn check_new_ports(&self, snapshot: &ClusterSnapshot, spec: &Spec) -> Result<(), Error> {
+        let mut ports = spec.ports.clone();
+        // The reservation of the ports reports those that another workload has.
+        for other in snapshot.records.known_workloads() {
+            if other.state.requested.desired != DesiredState::Deleted {
+                ports.retain(|port| !other.spec.ports.iter().any(|taken| taken.conflicts_with(port)));
             }
         }
-        Ok(())
+        self.check_ports_for_start(ports)
+    }
+
+    /// Fails if another program of this host has taken a port of the stopped workload `spec`.
+    pub(crate) fn check_stopped_ports(&self, spec: &Spec) -> Result<(), Error> {
+        let mut ports = spec.ports.clone();
+        // The gateway keeps the UDP ports bound.
+        ports.retain(|port| port.protocol != Protocol::Udp);
+        self.check_ports_for_start(ports)
+    }
+
+    fn check_ports_for_start(&self, ports: Vec<Port>) -> Result<(), Error> {
+        // On Kubernetes, the clients of a Service arrive through the nodes' gateways, and need no port of the pod.
+        if self.config.network.ingress_port.is_some() {
+            return Ok(());
+        }
+        crate::network::check_ports(&self.config, &self.dir, ports.into_iter())
     }
 
     /// Fails unless each host with a replica of `record` has more space than it has promised: this host by
