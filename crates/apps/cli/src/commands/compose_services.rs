@@ -386,5 +386,9 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
         global.daemon()?.remove_volume(&volume.name, false)?;
         global.print_message(format_args!("removed the volume {}", volume.name))?;
     }
+    if args.volumes {
+        let names = workloads.iter().map(|info| &info.name).chain(volumes.iter().map(|volume| &volume.name));
+        super::volume_objects::report_set_aside(&global.daemon()?, names.map(String::as_str));
+    }
     Ok(())
 }

@@ -9,10 +9,11 @@ use crate::template::Format;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{
-    ByteSize, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeInfo, VolumeRequest, VolumeSettings,
-    VolumeUsage,
+    ByteSize, DaemonClient, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeInfo, VolumeRequest,
+    VolumeSettings, VolumeUsage,
 };
 use pollux_storage::volume;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 #[derive(Args, PartialEq, Eq, Debug, Default)]
@@ -231,7 +232,11 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
     match global.daemon()?.remove_volume(name, args.abandon) {
         Err(error) if error.code == ErrorCode::NotFound && args.force => Ok(()),
         Err(error) if is_image_name(name) => Err(super::volume_target::explain_missing(error, name, global).into()),
-        result => result.map_err(Into::into).and_then(|()| global.print_message(format_args!("removed {name}"))),
+        Err(error) => Err(error.into()),
+        Ok(()) => {
+            report_set_aside(&global.daemon()?, [name]);
+            global.print_message(format_args!("removed {name}"))
+        }
     }
 }
 
@@ -264,6 +269,31 @@ fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result
     global.print_message(format_args!("removed {text} on {hosts}"))
 }
 
+/// Warns of the copies that hosts have set aside for the workloads or volumes in `names`, whose data was deleted. They
+/// stay, because they may have the data of other volumes, or of an earlier workload with that name.
+pub fn report_set_aside<'a>(daemon: &DaemonClient, names: impl IntoIterator<Item = &'a str>) {
+    let mut warnings = BTreeSet::new();
+    for name in names {
+        let copies = match daemon.copies(name) {
+            Ok(copies) => copies,
+            Err(error) if error.code == ErrorCode::NotFound => continue,
+            Err(error) => {
+                tracing::warn!("copies of {name} that were set aside may remain: {error}");
+                continue;
+            }
+        };
+        for copy in copies {
+            let Some(directory) = copy.set_aside else { continue };
+            let id = Path::new(&directory).file_name().unwrap_or_default().display();
+            let host = copy.host;
+            warnings.insert(format!("a copy that was set aside remains on {host}; `pollux volume rm {id}` deletes it"));
+        }
+    }
+    for warning in warnings {
+        tracing::warn!("{}", output::sanitize(&warning));
+    }
+}
+
 /// Says that `volume` stays, if it stands for a path of a host.
 pub fn report_kept(VolumeInfo { name, host_path, .. }: &VolumeInfo) {
     if let Some(path) = host_path {
@@ -288,6 +318,7 @@ pub fn prune(args: &PruneArgs, global: &GlobalArgs) -> Result<()> {
     let mut bytes = 0u64;
     for volume in volumes {
         daemon.remove_volume(&volume.name, false)?;
+        report_set_aside(&daemon, [volume.name.as_str()]);
         bytes = bytes.saturating_add(volume.usage.unwrap_or_default().on_disk);
         global.print_message(format_args!("removed {}", volume.name))?;
     }

@@ -232,10 +232,16 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
         let _ = wait::for_job(daemon, daemon.stop(name, Some(Interval::millis(0)))?);
     }
     let job = daemon.remove(name, args.volumes)?;
+    if !args.wait.no_wait {
+        wait::for_job(daemon, job)?;
+    }
+    if args.volumes {
+        let deleted = volumes.iter().filter(|volume| volume.is_anonymous).map(|volume| volume.name.as_str());
+        super::volume_objects::report_set_aside(daemon, deleted.chain([name.as_str()]));
+    }
     if args.wait.no_wait {
         return global.print_message(format_args!("{name}: being removed"));
     }
-    wait::for_job(daemon, job)?;
     let is_new = |copy: &pollux_api::CopyInfo| {
         earlier.iter().all(|old| (&old.host, &old.set_aside) != (&copy.host, &copy.set_aside))
     };

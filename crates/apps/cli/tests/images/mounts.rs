@@ -198,3 +198,25 @@ fn edits_of_mounted_files_arrive_before_and_after_a_failover() {
     user.fail_on(&cluster, 0, failing_change, "app has printed: cat: /absent");
     user.fail_on(&cluster, 0, "run -d -v /var/run/docker.sock:/var/run/docker.sock shell", "container engine");
 }
+
+#[test]
+fn removal_names_the_copies_that_were_set_aside() {
+    let cluster = Cluster::start(2);
+    let user = User::new();
+    import_shell(&user);
+    let run = |args: &str| user.run_on(&cluster, 0, args);
+    run("run -d --name db -v /data shell");
+    run("exec db cp /seed/file /data");
+    run("stop db");
+    run("volume export @db --output data.tar");
+    run("volume import --yes @db data.tar");
+    run("start db");
+    let count = |host| cluster.host_dir(host).join("set-aside").read_dir().map_or(0, Iterator::count);
+    eventually("the other host has set its old copy aside", || {
+        run("cluster recover db").contains("set aside").then_some(())
+    });
+    let output = run("rm --force --volumes --yes db");
+    let command = output.split('`').nth(1).and_then(|command| command.strip_prefix("pollux "));
+    run(&format!("{} --yes", command.unwrap_or_else(|| panic!("{output}"))));
+    assert_eq!([0, 1].map(count), [0, 0]);
+}
