@@ -13,6 +13,7 @@ use pollux_api::spec::{
     Machine, Native, Net, OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, VmSpec,
 };
 use pollux_api::{ByteSize, Interval, Spec};
+use pollux_compose::MAX_PORTS;
 use pollux_io::outfile::InputFiles;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -38,9 +39,9 @@ pub struct SpecArgs {
     /// Limit the CPU time to that of N CPUs, such as 0.5; needs -d. For a VM: its virtual CPUs [default: no limit; 1 for a VM]
     #[arg(long, value_name = "N")]
     cpus: Option<Cpus>,
-    /// Publish a port, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
+    /// Publish a port, or a range such as 8000-8009:8000-8009, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
     #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
-    publish: Vec<Port>,
+    publish: Vec<PortRange>,
     /// Add a network interface: cluster, tap=NAME or none, then [,mac=MAC] [default with -d: cluster]
     #[arg(long, value_name = "NET")]
     net: Vec<Net>,
@@ -257,6 +258,34 @@ struct HistoryArgs {
     keep_snapshots: Option<u32>,
 }
 
+/// The ports of one `--publish`.
+#[derive(Clone, Debug)]
+struct PortRange(Vec<Port>);
+
+impl std::str::FromStr for PortRange {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let numbers = text.split('/').next().unwrap_or_default();
+        if !numbers.contains('-') {
+            return Ok(Self(vec![text.parse()?]));
+        }
+        let ports = pollux_compose::parse_ports(text).filter(|ports| ports.len() > 1);
+        let form = "two ranges of the same length, such as 8000-8009:9000-9009";
+        ports.map(Self).ok_or_else(|| format!("invalid ports {text:?}: expected {form}"))
+    }
+}
+
+/// Fails for a systemd unit, whose syntax would be reported as mistakes in TOML.
+fn refuse_unit_file(path: &Path) -> Result<(), pollux_api::Error> {
+    if path.extension().is_none_or(|extension| extension != "service") || !path.is_file() {
+        return Ok(());
+    }
+    let hint = "build a root file system with `pollux image build --native --packages PACKAGE`, and run the unit's \
+        ExecStart in it: `pollux run --rootfs FILE -- COMMAND`";
+    Err(invalid_argument(format!("cannot run {}: Pollux does not read systemd units", path.display()), hint))
+}
+
 /// Overwrites `key` if the flag was given.
 pub fn override_key<T>(key: &mut T, flag: Option<impl Into<T>>) {
     if let Some(value) = flag {
@@ -298,6 +327,9 @@ impl SpecArgs {
 
     /// Like [`SpecArgs::load`]. Without a file, the flags change `base`.
     pub fn load_over(mut self, base: Spec, target: Target) -> Result<Spec> {
+        if let Some(source) = &self.source {
+            refuse_unit_file(source)?;
+        }
         let path = self.source.take_if(|source| container::is_file_argument(source));
         let file = path.as_deref().map(SpecFile::read).transpose()?;
         let mut spec = file.as_ref().map_or(Ok(base), SpecFile::parse)?;
@@ -366,7 +398,12 @@ impl SpecArgs {
         spec.isolate |= self.isolate;
         spec.internal |= self.internal;
         override_list(&mut spec.allow_egress, self.allow_egress);
-        override_list(&mut spec.ports, self.publish);
+        let ports = Vec::from_iter(self.publish.into_iter().flat_map(|range| range.0));
+        if ports.len() > MAX_PORTS {
+            let cause = format!("more than {MAX_PORTS} ports");
+            return Err(conflict_error("ports", &cause, "give the workload an address of its own with --ip"));
+        }
+        override_list(&mut spec.ports, ports);
         override_list(&mut spec.nets, self.net);
         let mut interface_dns = Vec::new();
         match &mut spec.machine {
@@ -619,6 +656,16 @@ mod tests {
             let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
             assert_eq!(native.cpu_count(), cpu_count, "{flags}");
             assert_eq!(spec.protection.strategy, strategy, "{flags}");
+        }
+    }
+
+    #[test]
+    fn port_range_publishes_each_port() {
+        let spec = load("", "-p 127.0.0.1:8000-8001:9000-9001/udp -p 80:81/proxy-v1 -- a").unwrap();
+        let ports = Vec::from_iter(spec.ports.iter().map(ToString::to_string));
+        assert_eq!(ports, ["127.0.0.1:8000:9000/udp", "127.0.0.1:8001:9001/udp", "0.0.0.0:80:81/proxy-v1"]);
+        for ports in ["1-3:1-2", "1-3:1", "1:1-3", "3-1:3-1", "1-1025:1-1025", "1-2:1-2 -p 2:3"] {
+            assert!(load("", &format!("-p {ports} -- a")).is_err(), "{ports}");
         }
     }
 

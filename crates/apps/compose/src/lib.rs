@@ -25,6 +25,7 @@ mod variables;
 mod yaml;
 
 pub use document::{Document, FILE_NAMES, Sources};
+pub use networks::{MAX_PORTS, parse_ports};
 pub use plan::{Existing, Plan, PlanOptions, Trial, has_health_check, is_orphan, services_of, volume_names};
 pub use project::{
     Build, Dependency, GeneratedFile, PROJECT_LABEL, Project, ProjectVolume, PullPolicy, SERVICE_LABEL, Service,

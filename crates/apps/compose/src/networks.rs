@@ -7,8 +7,8 @@ use pollux_api::spec::{Port, Protocol};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-/// The gateway of each host opens a socket for each published port.
-const MAX_PORTS: usize = 1024;
+/// The most ports that one workload may publish. The gateway of each host opens a socket for each.
+pub const MAX_PORTS: usize = 1024;
 const ADDRESS_HINT: &str =
     "publish its ports, or give it an address in your network with `x-pollux: { ip: IP/PREFIX }`";
 
@@ -19,8 +19,9 @@ fn range(text: &str) -> Option<RangeInclusive<u16>> {
 }
 
 /// Parses `[[IP:][HOST_PORTS]:]PORTS[/PROTOCOL]`. Without host ports, free ones are chosen. Of a range of host ports for
-/// one port, the first is.
-fn short_ports(text: &str) -> Option<Vec<Port>> {
+/// one port, the first is. Returns `None` if `text` has another form, or its two ranges differ in length.
+#[must_use]
+pub fn parse_ports(text: &str) -> Option<Vec<Port>> {
     let (text, protocol) = text.rsplit_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
     let (host, guest_ports) = text.rsplit_once(':').unwrap_or(("", text));
@@ -56,7 +57,7 @@ pub(crate) fn read_port<'a>(_: Scope<'a>, draft: &mut Draft<'a>, node: &'a Node)
     let text = if node.is_map() { long_port(node)? } else { node.text()? };
     let cause = format!("{text:?} is not [[IP:]HOST_PORT:]PORT[/udp]");
     let ports =
-        short_ports(&text).ok_or_else(|| node.invalid(cause, "give both ranges the same length, if there are any"))?;
+        parse_ports(&text).ok_or_else(|| node.invalid(cause, "give both ranges the same length, if there are any"))?;
     if draft.ports.len() + ports.len() > MAX_PORTS {
         return Err(
             node.invalid(format!("more than {MAX_PORTS} ports"), "give the service an address with `x-pollux.ip`")
@@ -83,7 +84,7 @@ pub(crate) fn read_key<'a>(draft: &mut Draft<'a>, key: &str, node: &'a Node) -> 
         "expose" => {
             for item in node.items()? {
                 let text = item.text()?;
-                let ports = short_ports(&text);
+                let ports = parse_ports(&text);
                 let ports =
                     ports.ok_or_else(|| item.invalid(format!("{text:?} is not PORT[-PORT][/udp]"), "correct it"))?;
                 draft.listening_ports.extend(ports.iter().map(listening_port));

@@ -1,7 +1,7 @@
 //! `pollux run` and `pollux debug record`.
 
 use super::daemon;
-use crate::errors::invalid_argument;
+use crate::errors::{self, invalid_argument};
 use crate::global::GlobalArgs;
 use crate::host_files::{self, Packing};
 use crate::spec_args::{SpecArgs, Target};
@@ -13,6 +13,12 @@ use pollux_trust::Policy;
 use pollux_vmm::{HostSettings, Replica, StartAs};
 use std::io::IsTerminal;
 use std::path::PathBuf;
+
+/// Only the program knows whether a file that it has not found is the cause of its failure.
+const HOST_PROGRAM_HINT: &str = "the program has only itself and its libraries, and no other file of this host; \
+    `pollux image build --native --packages PACKAGE` makes a whole root file system for --rootfs";
+/// The exit statuses with which a program reports a failure. Higher ones stand for signals.
+const PROGRAM_FAILURES: std::ops::RangeInclusive<u8> = 1..=127;
 
 /// The settings of a replica that this process runs.
 #[derive(Args, Debug)]
@@ -114,7 +120,20 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&spec)?;
     let _archives = host_files::pack(&mut spec, Packing::default())?;
-    Ok(Replica::run(spec, StartAs::Primary { await_backup: false, listen: None }, host)?.status)
+    let is_host_program = is_host_program(&spec);
+    let exit = Replica::run(spec, StartAs::Primary { await_backup: false, listen: None }, host)?;
+    let has_program_failed = exit.failure.is_none() && PROGRAM_FAILURES.contains(&exit.status);
+    if is_host_program && has_program_failed && !global.json {
+        eprintln!("{}", errors::hint_line(HOST_PROGRAM_HINT));
+    }
+    Ok(exit.status)
+}
+
+/// Whether the workload runs a program of this host, without a root file system.
+fn is_host_program(spec: &Spec) -> bool {
+    let pollux_api::spec::Machine::Native(native) = &spec.machine else { return false };
+    let has_program = !native.entrypoint.is_empty() || !native.command.is_empty();
+    has_program && native.rootfs.is_none() && spec.machine.snapshot().is_none()
 }
 
 /// The console of a VM is always a terminal.
@@ -140,7 +159,19 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
     daemon::ensure_running(global)?;
     crate::upload::create(&global.daemon()?, &spec, Packing::default())?;
     let wait = WaitArgs { name, no_wait };
-    wait.submit(global, |daemon| daemon.start(&wait.name))
+    let mut result = wait.submit(global, |daemon| daemon.start(&wait.name));
+    if is_host_program(&spec) {
+        match result.as_mut().err().and_then(|error| error.downcast_mut::<Error>()) {
+            Some(error) if error.code == ErrorCode::StateNotReached => {
+                let earlier = error.hint.take().map(|hint| format!("{hint}; ")).unwrap_or_default();
+                error.hint = Some(format!("{earlier}{HOST_PROGRAM_HINT}"));
+            }
+            Some(_) => {}
+            // It may still fail after its start.
+            None => tracing::info!("{HOST_PROGRAM_HINT}"),
+        }
+    }
+    result
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {

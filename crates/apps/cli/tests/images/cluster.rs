@@ -119,3 +119,20 @@ pub(super) fn damage_silently(path: &std::path::Path, offset: u64) {
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", offset).expect("damage the file");
     file.set_modified(modified).expect("restore the time");
 }
+
+#[test]
+fn service_of_the_host_gets_a_hint_to_build_a_root_file_system() {
+    let cluster = Cluster::start(1);
+    let user = User::new();
+    user.write("nginx.service", "[Service]\nExecStart=/usr/sbin/nginx\n");
+    for file in ["nginx.service", "./nginx.service"] {
+        user.expect_error(&format!("run -d {file}"), ErrorCode::InvalidArgument, "systemd units");
+    }
+    let has_hint = |args: &str| {
+        let output = user.run_with(cluster.command(0), args);
+        String::from_utf8_lossy(&output.stderr).contains("pollux image build --native")
+    };
+    assert!(has_hint("run -- /bin/cat /etc/absent"));
+    assert!(has_hint("run -d -- /bin/cat /etc/absent"));
+    assert!(!has_hint("run -- /bin/cat /dev/null"));
+}
