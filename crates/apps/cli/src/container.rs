@@ -1,5 +1,6 @@
 //! Container images in a specification: finds or pulls the image, and applies its settings as Docker does.
 
+use crate::engine::Engine;
 use crate::errors::invalid_argument;
 use crate::output::sanitize;
 use anyhow::{Context, Result, ensure};
@@ -34,7 +35,7 @@ pub struct PullArgs {
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PullPolicy {
-    /// Only if this host does not have it
+    /// Only if neither Pollux nor Docker or Podman has it on this host
     Missing,
     /// Every time, in case its tag has moved
     Always,
@@ -84,7 +85,9 @@ pub fn end_flags_after_image(mut command: &clap::Command, mut args: Vec<OsString
 pub fn image_error(verb: &str, name: impl std::fmt::Display, error: &RegistryError) -> Error {
     let found = crate::errors::flatten(error);
     let code = match error {
-        RegistryError::InvalidName { .. } | RegistryError::InvalidSetting { .. } => ErrorCode::InvalidArgument,
+        RegistryError::InvalidName { .. } | RegistryError::InvalidSetting { .. } | RegistryError::Unnamed => {
+            ErrorCode::InvalidArgument
+        }
         RegistryError::NotFound { .. } | RegistryError::NotStored => ErrorCode::NotFound,
         RegistryError::Denied { .. } => ErrorCode::PermissionDenied,
         RegistryError::Certificate { .. } => ErrorCode::TrustError,
@@ -99,9 +102,52 @@ pub fn open_store() -> Result<ImageStore> {
     ImageStore::open(&pollux_image::default_cache()).context("cannot find the image cache")
 }
 
-/// Returns the image `text` from `store`, after pulling it if `policy` asks for that.
+/// Imports an archive that can be read only once. `title` is its name in an error.
+pub fn import_stream(
+    store: &ImageStore,
+    archive: &mut dyn std::io::Read,
+    name: Option<ImageName>,
+    title: &str,
+) -> Result<StoredImage, Error> {
+    let mut progress = ProgressDisplay::default();
+    let result = store.import_stream(archive, name, &mut progress);
+    progress.finish();
+    result.map_err(|error| image_error("import", title, &error))
+}
+
+/// Imports the image `text` from the first engine that has it. A failure is only a warning, because a registry may have
+/// the image too.
+fn import_from_engine(store: &ImageStore, text: &str) -> Result<Option<StoredImage>, Error> {
+    // An engine's archive cannot prove a registry's digest.
+    let Some(name) = text.parse::<ImageName>().ok().filter(|name| name.digest().is_none()) else { return Ok(None) };
+    for engine in Engine::find_all()? {
+        let id = match engine.image_id(text) {
+            Ok(id) => id,
+            Err(error) if error.code == ErrorCode::Unreachable => {
+                tracing::warn!("cannot ask {engine} for {text}: {error}");
+                continue;
+            }
+            // It lacks the image, or does not run.
+            Err(_) => continue,
+        };
+        tracing::info!("importing {text} from {engine}");
+        let import = |archive: &mut dyn std::io::Read| Ok(import_stream(store, archive, Some(name.clone()), text)?);
+        match engine.save_image(&id)?.read_with(import) {
+            Ok(image) => return Ok(Some(image)),
+            Err(error) => tracing::warn!("{error}"),
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the image `text` from `store`. If that lacks it, imports it from an engine, or pulls it, as `policy` allows.
 pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Result<StoredImage, Error> {
-    let find = || match (store.find(text)?, policy) {
+    let verb = if policy == PullPolicy::Never { "find" } else { "pull" };
+    let mut local = store.find(text).map_err(|cause| image_error(verb, text, &cause))?;
+    if local.is_none() && policy != PullPolicy::Always {
+        local = import_from_engine(store, text)?;
+    }
+    let find = || match (local, policy) {
         (Some(image), PullPolicy::Missing | PullPolicy::Never) => Ok(image),
         (None, PullPolicy::Never) => Err(RegistryError::NotStored),
         _ => {
@@ -117,10 +163,19 @@ pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Resul
         Ok(image) => return Ok(image),
         Err(cause) => cause,
     };
-    let mut error = image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &cause);
+    let mut error = image_error(verb, text, &cause);
     // The user may have meant a local image, and not have expected a download.
     if policy == PullPolicy::Missing && matches!(cause, RegistryError::Connection { .. }) {
         error.hint = error.hint.map(|hint| format!("the image is not among those of `pollux image ls`; {hint}"));
+    }
+    let is_unknown = matches!(
+        cause,
+        RegistryError::NotFound { .. } | RegistryError::Denied { .. } | RegistryError::Connection { .. }
+    );
+    if policy == PullPolicy::Missing && is_unknown {
+        let import =
+            format!("`docker save {text} | pollux image import -` imports the image of another user or machine");
+        error.hint = error.hint.map(|hint| format!("{hint}; {import}"));
     }
     Err(error)
 }

@@ -8,7 +8,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("attach", "`pollux console NAME` attaches to a workload"),
     (
         "build,builder,buildx",
-        "build with Docker or Podman, and pass the result of `docker save` to `pollux image import`; `pollux compose` does that for `build:`",
+        "build with Docker or Podman, whose images `pollux run` finds; `pollux compose` builds those with `build:`",
     ),
     ("commit", "`pollux snapshot create` copies a running workload"),
     ("config,secret", "`pollux run --secret FILE` provides a file, and `-v FILE:PATH:ro` a configuration"),

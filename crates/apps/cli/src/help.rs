@@ -103,7 +103,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("runner upgrade", "change the runner", &["runner upgrade db", "runner upgrade db --to 3f2a9c41d07e"]),
     ("runner rm", "remove the runner", &["runner rm 3f2a9c41d07e"]),
     ("vm ssh", "log in to the VM", &["vm ssh web systemctl status nginx"]),
-    ("compose up", "start the services", &["compose up -d", "compose -f shop.yaml -p shop up -d web"]),
+    ("compose up", "start the services", &["compose up -d", "compose up -d --copy-volumes", "compose -f shop.yaml -p shop up -d web"]),
     ("compose down", "stop the services", &["compose down", "compose down --volumes"]),
     ("compose ps", "list the services", &["compose ps"]),
     ("compose exec", "run the program", &["compose exec web sh"]),

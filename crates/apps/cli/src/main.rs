@@ -7,6 +7,7 @@ mod commands;
 mod container;
 mod digest_cache;
 mod docker_commands;
+mod engine;
 mod errors;
 mod global;
 mod help;

@@ -30,11 +30,7 @@ fn find_builder() -> Result<PathBuf, Error> {
     if let Some(chosen) = std::env::var_os(BUILDER_VARIABLE).filter(|chosen| !chosen.is_empty()) {
         return Ok(chosen.into());
     }
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path = |name: &str| {
-        std::env::split_paths(&search_path).map(|directory| directory.join(name)).find(|path| path.is_file())
-    };
-    BUILDERS.into_iter().find_map(in_path).ok_or_else(|| {
+    BUILDERS.into_iter().find_map(crate::engine::find_program).ok_or_else(|| {
         Error::new(ErrorCode::NotFound, "this machine has none of docker, podman and buildah")
             .hint("install one; or build the image elsewhere, and load it with `pollux image import FILE --tag NAME`")
     })

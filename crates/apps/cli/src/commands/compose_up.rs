@@ -5,6 +5,7 @@
 
 use super::compose_images::{self, BuildPolicy};
 use super::compose_services::{self, members, remove_workload};
+use super::compose_volumes::{self, CopyPolicy};
 use super::daemon;
 use crate::container::{ContainerArgs, PullArgs};
 use crate::global::GlobalArgs;
@@ -14,7 +15,7 @@ use crate::{upload, wait};
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::Condition;
-use pollux_api::{DaemonClient, DesiredState, Error, WorkloadInfo};
+use pollux_api::{DaemonClient, DesiredState, Error, VolumeInfo, WorkloadInfo};
 use pollux_compose::{Existing, Plan, PlanOptions, Project, Trial, Workload, has_health_check, volume_names};
 use std::collections::BTreeSet;
 
@@ -46,8 +47,24 @@ pub struct UpArgs {
     /// Remove the project's workloads whose services the files no longer have
     #[arg(long)]
     remove_orphans: bool,
+    /// First copy the volumes that Docker or Podman has for the project; their containers must be stopped
+    #[arg(long)]
+    copy_volumes: bool,
+    /// Start with empty volumes even if Docker or Podman has the project's
+    #[arg(long, conflicts_with = "copy_volumes")]
+    no_copy_volumes: bool,
     /// Only these services, and those that they depend on
     pub services: Vec<String>,
+}
+
+impl UpArgs {
+    fn copy_policy(&self) -> CopyPolicy {
+        match self {
+            Self { copy_volumes: true, .. } => CopyPolicy::Copy,
+            Self { no_copy_volumes: true, .. } => CopyPolicy::Ignore,
+            _ => CopyPolicy::Refuse,
+        }
+    }
 }
 
 /// Returns the workloads of the named services and of their dependencies, or all if there is no name.
@@ -121,16 +138,25 @@ fn update(daemon: &DaemonClient, old: &WorkloadInfo, workload: &Workload, global
     Ok(applied.changes.iter().any(|change| change.needs_restart))
 }
 
-/// Returns a plan whose trials the daemon has accepted. Changes nothing.
-fn checked_plan(daemon: &DaemonClient, project: &Project, workloads: Vec<Workload>, args: &UpArgs) -> Result<Plan> {
+fn read_existing(daemon: &DaemonClient) -> Result<Existing> {
     let present = daemon.list()?.into_iter().filter(|info| info.desired != DesiredState::Deleted);
-    let existing = Existing { workloads: present.map(|info| info.spec).collect(), volumes: daemon.volumes(false)? };
+    Ok(Existing { workloads: present.map(|info| info.spec).collect(), volumes: daemon.volumes(false)? })
+}
+
+/// Returns a plan whose trials the daemon has accepted. Changes nothing.
+fn checked_plan(
+    daemon: &DaemonClient,
+    project: &Project,
+    workloads: Vec<Workload>,
+    existing: &Existing,
+    args: &UpArgs,
+) -> Result<Plan> {
     let options = PlanOptions {
         is_partial: !args.services.is_empty(),
         keeps_existing: args.no_recreate,
         removes_orphans: args.remove_orphans,
     };
-    let plan = Plan::new(project, workloads, &existing, options)?;
+    let plan = Plan::new(project, workloads, existing, options)?;
     for name in &plan.kept_orphans {
         tracing::warn!("{name} belongs to no service of the project; --remove-orphans removes it");
     }
@@ -151,7 +177,16 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
     }
     daemon::ensure_running(global)?;
     let daemon = global.daemon()?;
-    let Plan { new_volumes, removals, workloads, .. } = checked_plan(&daemon, project, workloads, args)?;
+    let mut existing = read_existing(&daemon)?;
+    let copies = compose_volumes::plan_copies(project, &mut workloads, &existing, args.copy_policy())?;
+    for copy in &copies {
+        // The copies exist by the time that the plan is carried out.
+        existing.volumes.push(VolumeInfo { name: copy.name().into(), ..VolumeInfo::default() });
+    }
+    let Plan { new_volumes, removals, workloads, .. } = checked_plan(&daemon, project, workloads, &existing, args)?;
+    for copy in &copies {
+        copy.run(global)?;
+    }
     for volume in &new_volumes {
         daemon.create_volume(volume)?;
     }

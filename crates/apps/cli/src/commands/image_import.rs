@@ -1,6 +1,6 @@
 //! `pollux image import` and `resize`: third-party container images and disk images.
 
-use crate::container::{image_error, open_store};
+use crate::container::{image_error, import_stream, open_store};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
@@ -8,11 +8,13 @@ use clap::Args;
 use pollux_api::ByteSize;
 use pollux_demo::ProgressDisplay;
 use pollux_image::{Image, Progress};
-use std::path::PathBuf;
+use std::io::IsTerminal;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// The output of `docker save` or `skopeo copy`, a root file system as a tar archive, or a raw or qcow2 disk image with a kernel inside; it is not changed
+    /// The output of `docker save` or `skopeo copy`, a root file system as a tar archive, or a raw or qcow2 disk image with a kernel inside; it is not changed. With -, a container image is read from standard input
     file: PathBuf,
     /// The name of a container image [default: the one in the archive, or else the file's]
     #[arg(short, long, value_name = "NAME[:TAG]", conflicts_with_all = ["into", "size"])]
@@ -35,7 +37,16 @@ pub struct ResizeArgs {
 
 impl ImportArgs {
     pub fn is_container(&self) -> bool {
-        self.tag.is_some() || pollux_image::oci::is_container_image(&self.file)
+        self.tag.is_some() || self.is_stream() || pollux_image::oci::is_container_image(&self.file)
+    }
+
+    fn is_standard_input(&self) -> bool {
+        self.file == Path::new("-")
+    }
+
+    /// Whether the file can be read only once.
+    fn is_stream(&self) -> bool {
+        self.is_standard_input() || self.file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo())
     }
 }
 
@@ -46,11 +57,23 @@ pub fn import_container(args: &ImportArgs, global: &GlobalArgs) -> Result<()> {
     );
     ensure!(args.into.is_none() && args.size.is_none(), error);
     let store = open_store()?;
-    let mut progress = ProgressDisplay::default();
-    let name = args.tag.as_deref().map(str::parse).transpose();
-    let result = name.and_then(|name| store.import(&args.file, name, &mut progress));
-    progress.finish();
-    let image = result.map_err(|error| image_error("import", args.file.display(), &error))?;
+    let title = if args.is_standard_input() { "standard input".into() } else { args.file.display().to_string() };
+    let to_error = |error| image_error("import", &title, &error);
+    let name = args.tag.as_deref().map(str::parse).transpose().map_err(to_error)?;
+    let image = if args.is_standard_input() {
+        let error =
+            invalid_argument("standard input is a terminal", "write `docker save IMAGE | pollux image import -`");
+        ensure!(!std::io::stdin().is_terminal(), error);
+        import_stream(&store, &mut std::io::stdin().lock(), name, &title)?
+    } else if args.is_stream() {
+        let mut pipe = std::fs::File::open(&args.file).with_context(|| format!("cannot open {title}"))?;
+        import_stream(&store, &mut pipe, name, &title)?
+    } else {
+        let mut progress = ProgressDisplay::default();
+        let result = store.import(&args.file, name, &mut progress);
+        progress.finish();
+        result.map_err(to_error)?
+    };
     super::image_cache::print_container(&store, &image, global)
 }
 

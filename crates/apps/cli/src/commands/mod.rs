@@ -9,6 +9,7 @@ mod compose_list;
 mod compose_logs;
 mod compose_services;
 mod compose_up;
+mod compose_volumes;
 pub mod copy;
 mod daemon;
 pub mod doctor;

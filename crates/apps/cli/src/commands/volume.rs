@@ -152,19 +152,21 @@ impl NewVolume {
         }
         let (Target::Volume(name), None) = (target, path) else {
             let source = Source::parse(text, global)?;
-            return self.replace(&source, build.unwrap_or(&create_empty), false, global);
+            self.replace(&source, build.unwrap_or(&create_empty), false)?;
+            return global.print_message(format_args!("replaced {text}"));
         };
         let is_new = volume_objects::create(name, *size, settings, build.is_some(), global)?;
         let Some(build) = build else { return global.print_message(name) };
-        let result = self.replace(&Source::parse(text, global)?, build, is_new, global);
+        let result = self.replace(&Source::parse(text, global)?, build, is_new);
         if result.is_err() && is_new {
             // The volume is empty, and the first error is the one to report.
             let _ = global.daemon()?.remove_volume(name, false);
         }
-        result
+        result?;
+        if is_new { global.print_message(text) } else { global.print_message(format_args!("replaced {text}")) }
     }
 
-    fn replace(&self, source: &Source<'_>, build: BuildImage<'_>, is_new: bool, global: &GlobalArgs) -> Result<()> {
+    fn replace(&self, source: &Source<'_>, build: BuildImage<'_>, is_new: bool) -> Result<()> {
         let text = source.text;
         source.require_root()?;
         let Location::Remote(volume @ (RemoteVolume::Stopped { .. } | RemoteVolume::Detached { .. })) =
@@ -191,8 +193,17 @@ impl NewVolume {
             result => result?,
         }
         connection.receive()?;
-        if is_new { global.print_message(text) } else { global.print_message(format_args!("replaced {text}")) }
+        Ok(())
     }
+}
+
+/// Gives the cluster's empty volume `name` the image that `build` creates. After a failure, it is still empty.
+pub fn fill(name: &str, build: BuildImage<'_>, global: &GlobalArgs) -> Result<()> {
+    NewVolume { image: name.into(), size: None, yes: false }.replace(
+        &Source::named(name, name, "", global)?,
+        build,
+        true,
+    )
 }
 
 fn import(image: &Path, capacity: Capacity, archive: &Path) -> Result<()> {

@@ -6,6 +6,8 @@ mod client;
 pub mod cluster;
 pub mod guest;
 #[cfg(target_arch = "x86_64")]
+pub mod podman;
+#[cfg(target_arch = "x86_64")]
 pub mod postgres;
 #[path = "../../../../../tests/prng.rs"]
 mod prng;

@@ -29,6 +29,28 @@ fn image_settings_apply_unless_overridden() {
 }
 
 #[test]
+fn archive_is_read_from_a_pipe() {
+    let user = User::new();
+    let image = Image::of_tool(user.dir(), "image");
+    user.write("docker.tar", docker_archive(&image));
+    user.write("oci.tar", image.oci_archive());
+    let import = |file: &str, args: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("cat {file} | \"$0\" \"$@\""), crate::common::POLLUX]);
+        user.run_with(shell, &format!("--json image import {args}"))
+    };
+    for (file, args, name) in [("docker.tar", "-", "team/tool:1"), ("oci.tar", "/dev/stdin --tag other", "other")] {
+        let output = import(file, args);
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(user.expect(5, &format!("run {name}")), "cmd 7:8 image");
+    }
+    let hint = json_error(&import("oci.tar", "-").stderr).and_then(|error| error.hint);
+    assert_eq!(hint.as_deref(), Some("add --tag NAME"));
+    let error = json_error(&import("/dev/null", "- --tag empty").stderr).expect("an empty stream is refused");
+    assert_eq!(error.code, ErrorCode::ImageError, "{error:?}");
+}
+
+#[test]
 fn volume_is_mounted_through_a_symbolic_link_also_within_another() {
     let user = User::new();
     user.write("tool.tar", Image::of_tool(user.dir(), "image").oci_archive());

@@ -1,10 +1,11 @@
 //! Container images: `archives` imports them, `registry` pulls them from Debian's registry, `faults` from one that
 //! misbehaves, `cluster` runs them protected, `mounts` with volumes and files of the host, and `compose` and `stacks` from
-//! Compose files.
+//! Compose files. `engines` takes images and volumes from Docker and Podman.
 
 mod archives;
 mod cluster;
 mod compose;
+mod engines;
 mod faults;
 mod mounts;
 mod registry;
@@ -135,6 +136,8 @@ impl User {
     /// Runs `command` with the words of `args`, and checks that it does not reveal the login.
     fn run_with(&self, mut command: Command, args: &str) -> Output {
         command.env("XDG_CACHE_HOME", self.dir().join("cache")).env("DOCKER_CONFIG", self.dir().join("docker"));
+        // The engines of this machine may have images and volumes with the names that the tests use.
+        command.env("POLLUX_ENGINE", "none");
         // A loopback registry needs no proxy.
         command
             .env("ALL_PROXY", "http://127.0.0.1:1")
