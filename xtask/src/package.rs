@@ -16,7 +16,7 @@ const SCRIPT: &str = r#"
     out=target/package tree=target/package/tree share=target/package/tree/usr/share
     doc=$share/doc/pollux pollux=$tree/usr/bin/pollux
     install -D -s target/release/pollux $pollux
-    install -D -m 644 packaging/pollux.service $tree/usr/lib/systemd/system/pollux.service
+    install -D -m 644 -t $tree/usr/lib/systemd/system packaging/pollux.service packaging/pollux-witness.service
     install -D -m 644 packaging/pollux.sysusers $tree/usr/lib/sysusers.d/pollux.conf
     install -D -m 644 packaging/pollux.tmpfiles $tree/usr/lib/tmpfiles.d/pollux.conf
     install -D -m 644 packaging/pollux.rules $tree/usr/lib/udev/rules.d/70-pollux.rules

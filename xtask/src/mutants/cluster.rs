@@ -21,7 +21,7 @@ const QUERIES: &str = "crates/core/cluster/src/volumes/queries.rs";
 const RECOVERY: &str = "crates/core/cluster/src/volumes/recovery.rs";
 const UPKEEP: &str = "crates/core/cluster/src/volumes/upkeep.rs";
 const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
-const SEEN: &str = "crates/core/cluster/src/seen.rs";
+const RESTORE: &str = "crates/core/cluster/src/restore.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
@@ -422,7 +422,7 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         name: "claim-is-restored-without-all-hosts",
         rule: "a waiting replica restores its claim only if all hosts have reported",
         file: RECONCILER,
-        old: "view.hosts.keys().all(|host| view.is_alive(host))",
+        old: "view.hosts.keys().all(|host| view.is_accounted_for(host))",
         new: "true",
     },
     Mutant {
@@ -449,7 +449,7 @@ pub(super) const MUTANTS: [Mutant; 64] = [
     Mutant {
         name: "reader-misses-restore",
         rule: "a host that has only read a newer record notices a restore",
-        file: SEEN,
+        file: RESTORE,
         old: "earlier_ms > changed_ms",
         new: "earlier_ms > changed_ms && false",
     },

@@ -53,7 +53,7 @@ impl TokenArgs {
         global: &GlobalArgs,
     ) -> Result<()> {
         if policy.is_plaintext(listen_address.ip()) {
-            let is_requested = self.tokens.is_some() || self.token_file.is_some();
+            let is_requested = self.tokens.is_some_and(|count| count > 0) || self.token_file.is_some();
             ensure!(
                 !is_requested,
                 invalid_argument(

@@ -34,7 +34,7 @@ fn files_of_a_store_match_their_golden_files() {
         EntryVersion { key: "vms/db".into(), revision: Revision(5), writer: [6; 8], value: Some(b"{}".to_vec()) };
     for (format, bytes) in [
         ("claim", pollux_arbiter::encode(&claim)),
-        ("store-id", pollux_arbiter::encode_marker(ArbiterId([8; 16]))),
+        ("store-id", pollux_arbiter::encode_marker(&pollux_arbiter::Marker::new(ArbiterId([8; 16])))),
         ("entry", entry.encode()),
     ] {
         assert_golden!(format!("{format}/{}/sample", version_in_header(&bytes)), bytes);

@@ -16,5 +16,6 @@ pub(crate) mod process;
 pub(crate) mod remote;
 pub(crate) mod revocations;
 pub(crate) mod space;
+pub(crate) mod store_access;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_transfer;

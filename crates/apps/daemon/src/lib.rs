@@ -20,6 +20,7 @@
 //! | `requests` | what the requests of clients and of other daemons do |
 //! | `reconcile` | the loop that brings this host to the desired state |
 //! | `webhook` | the delivery of events to a webhook |
+//! | `store_mover` | the built-in store, and the moves of the store |
 //! | [`network`] | the gateway and the floating addresses |
 //! | `state` | what the loop shares with the other threads |
 //! | `host` | this host's configuration, files and processes |
@@ -35,6 +36,7 @@ mod reconcile;
 mod requests;
 mod state;
 mod store;
+mod store_mover;
 mod webhook;
 
 pub use host::config::{Config, HostDir, HostMount, NetworkConfig};
@@ -53,17 +55,19 @@ use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::Arbiter;
 use pollux_cluster::{Host, HostName};
+use pollux_store::ClusterStore;
 use pollux_vmm::ErrorExt;
-use reconcile::Daemon;
 use reconcile::heartbeats::Heartbeats;
 use reconcile::report::Written;
 use reconcile::watch;
+use reconcile::{Daemon, Services};
 use requests::handler::Handler;
 use requests::{jobs, peers};
 use state::SharedState;
 use std::io;
 use std::net::TcpListener;
 use store::records;
+use store_mover::StoreMover;
 
 /// Creates the key of a new cluster. Fails if `store` already has other members, because they have another key.
 pub fn create_record_key(dir: &HostDir, local_host: &HostName, mut store: impl Store) -> Result<(), Error> {
@@ -104,25 +108,29 @@ pub fn replace_host(config: &Config, key: &str, mut store: impl Store) -> Result
 }
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
+/// It also runs while the store fails, because only a daemon can learn of a forced move, or make one.
 ///
-/// Fails if the record key cannot be read, or if a socket, a thread or the network cannot be set up.
-pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: TcpListener) -> io::Result<()> {
+/// Fails if the record key or the store's location cannot be read, or if a socket, a thread or the network cannot be set up.
+pub fn run(config: Config, dir: HostDir, cluster_store: ClusterStore, peers: TcpListener) -> io::Result<()> {
     let key = dir.record_key()?;
-    let store = Authenticated::new(store, key);
+    let store = Authenticated::new(cluster_store.clone(), key);
     // A host that was removed while this daemon was down must lose its access before any connection is accepted.
     let written = Written::load(&dir, store.id().to_string());
-    let trust = |stored: Vec<Host>| {
-        members::trust_hosts(&dir.trust(), &written.correct_hosts(&stored)).map_err(|error| Error::from_chain(&error))
-    };
-    if let Err(error) = records::hosts(&mut store.clone()).and_then(trust) {
+    let stored = records::hosts(&mut store.clone());
+    let known_hosts = written.correct_hosts(stored.as_deref().unwrap_or_default());
+    let trust = |_| members::trust_hosts(&dir.trust(), &known_hosts).map_err(|error| Error::from_chain(&error));
+    if let Err(error) = stored.clone().and_then(trust) {
         tracing::warn!(error = %error.to_line(), "cannot read the list of members");
     }
+    let has_replica = |name| !dir.replica(&name).is_dead();
+    let has_stayed_on = network::is_gateway_running(&dir) || dir.list_workloads()?.into_iter().any(has_replica);
     if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
         let staging = dir.path().join("staging");
         cleanup::warn_unless_missing("remove", &staging, std::fs::remove_dir_all(&staging));
     }
     images::store_runner();
     let shared = SharedState::new(&dir, &config.name);
+    let store_mover = StoreMover::new(&config, dir.clone(), cluster_store.clone(), key, shared.clone(), &known_hosts)?;
     reconcile::fitness::start(&config, &dir, &shared)?;
     let store_status = Default::default();
     let (jobs, submitted) = jobs::Jobs::new();
@@ -133,16 +141,21 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
         key,
         shared: shared.clone(),
         store_status,
+        store_mover: store_mover.clone(),
         jobs,
     };
     http::serve(handler.clone())?;
     let tracker = handler.clone();
     std::thread::Builder::new().name("jobs".into()).spawn(move || tracker.track_jobs(&submitted))?;
+    store_mover.spawn(has_stayed_on)?;
     peers::serve(peers, handler)?;
     host::histories::spawn(dir.clone(), shared.space.clone())?;
     watch::watch_store(store.clone(), config.name.clone(), shared.clone())?;
     webhook::spawn(config.name.clone(), store.clone(), key, shared.clone())?;
-    let heartbeats = Heartbeats::start(config.name.clone(), dir.clone(), shared.clone())?;
-    let network = network::Network::start(config.clone(), dir.clone())?;
-    Daemon::new(config, dir, store, key, shared, network, heartbeats).run()
+    let mut heartbeats = Heartbeats::start(config.name.clone(), dir.clone(), shared.clone())?;
+    if stored.is_err() || store_mover.is_suspended() {
+        heartbeats.set_members(&known_hosts);
+    }
+    let network = network::Network::start(config.clone(), dir.clone(), cluster_store)?;
+    Daemon::new(config, dir, store, key, shared, Services { network, heartbeats, store_mover }).run()
 }

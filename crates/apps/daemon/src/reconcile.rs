@@ -27,8 +27,9 @@ use crate::host::{files, members};
 use crate::network::Network;
 use crate::state::{ClusterSnapshot, READ_TIMEOUT, SharedState, Wakeup};
 use crate::store::record_key::RecordKey;
-use crate::store::records::{ClusterRecords, Store, store_unavailable};
+use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::{events, replica_id};
+use crate::store_mover::{self, StoreMover};
 use findings::FindingEvents;
 use heartbeats::Heartbeats;
 use limit_events::LimitEvents;
@@ -37,13 +38,14 @@ use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::Revision;
 use pollux_cluster::{
     ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, Reconciler, ReplicaState,
-    WorkloadName,
+    StoreAge, WorkloadName,
 };
 use pollux_vmm::error_line;
 use report::Written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
 use volume_steps::VolumeWork;
 
 /// How often the reconciler's timers are checked: for [`BUSY_PERIOD`] after a change, and otherwise.
@@ -60,6 +62,15 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the claim of a workload that should run is cached. No record or report shows that an operator has released
 /// it.
 const CLAIM_MAX_AGE: Duration = Duration::from_secs(2);
+/// The pause after a failed attempt to move the store off this host.
+const STORE_MOVE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The parts of the daemon that have threads of their own, and that the loop instructs.
+pub(crate) struct Services {
+    pub(crate) network: Network,
+    pub(crate) heartbeats: Heartbeats,
+    pub(crate) store_mover: StoreMover,
+}
 
 /// A claim, with the revision of the record and the state of the replicas at the time at which it was read.
 #[derive(Debug)]
@@ -79,6 +90,8 @@ pub(crate) struct Daemon<S> {
     revocations: Revocations,
     pub(crate) network: Network,
     heartbeats: Heartbeats,
+    store_mover: StoreMover,
+    store_move_failed_at: Option<Instant>,
     pub(crate) reconciler: Reconciler,
     pub(crate) records: ClusterRecords,
     pub(crate) view: ClusterView,
@@ -105,8 +118,7 @@ impl<S: Store> Daemon<S> {
         store: S,
         key: RecordKey,
         shared: SharedState,
-        network: Network,
-        heartbeats: Heartbeats,
+        Services { network, heartbeats, store_mover }: Services,
     ) -> Self {
         Self {
             revocations: Revocations::load(&dir),
@@ -122,6 +134,8 @@ impl<S: Store> Daemon<S> {
             shared,
             network,
             heartbeats,
+            store_mover,
+            store_move_failed_at: None,
             records: Default::default(),
             view: Default::default(),
             replicas: Default::default(),
@@ -213,6 +227,7 @@ impl<S: Store> Daemon<S> {
             self.view = self.records.to_view();
             self.view.alive.clone_from(&self.alive);
             self.view.heard = self.shared.lock().evidence(&self.config.name);
+            self.view.store_host = self.store_mover.store_host();
             self.view.index();
         }
         self.read_claims()?;
@@ -231,7 +246,11 @@ impl<S: Store> Daemon<S> {
         if let Some(previous) = previously_alive {
             self.log_host_changes(&previous)?;
         }
+        if self.hand_over_store() {
+            return Ok(());
+        }
         self.apply_settings();
+        self.enable_default_protection()?;
         self.reconciler.observe(self.started.elapsed(), &self.view);
         self.execute_volume_steps(must_read || !wakeup.replicas.is_empty())?;
         self.execute_steps()?;
@@ -240,6 +259,48 @@ impl<S: Store> Daemon<S> {
         self.fall_back_after_divergence()?;
         self.log_findings()?;
         self.log_limits()
+    }
+
+    /// Moves the built-in store away before any replica, if this host is about to go down. Returns whether it has moved.
+    fn hand_over_store(&mut self) -> bool {
+        let is_due = self.store_move_failed_at.is_none_or(|at| at.elapsed() > STORE_MOVE_PAUSE);
+        if !is_due || self.view.store_host.as_ref() != Some(&self.config.name) {
+            return false;
+        }
+        let Some(successor) = self.view.store_successor() else { return false };
+        let url = store_mover::built_in_url(successor, &self.view.hosts[successor].address);
+        let result = url.and_then(|url| self.store_mover.move_to(&url));
+        if let Err(error) = &result {
+            tracing::warn!("{}", error.to_line());
+            self.store_move_failed_at = Some(Instant::now());
+        }
+        self.shared.lock().store_move_error = result.clone().err();
+        result.is_ok()
+    }
+
+    /// Protects the workloads that were created while this host was the only one, unless an operator has decided.
+    fn enable_default_protection(&mut self) -> Result<(), Error> {
+        if self.view.hosts.keys().filter(|host| self.view.is_alive(host)).count() < 2 {
+            return Ok(());
+        }
+        let is_undecided = |record: &&WorkloadRecord| record.spec.protection.enabled.is_none();
+        for record in self.records.known_workloads().filter(is_undecided) {
+            if record.state.home != self.config.name || record.state.requested.desired == DesiredState::Deleted {
+                continue;
+            }
+            records::modify_workload(&mut self.store, &self.key, &record.state.name.0, |record| {
+                let previous = record.previous.as_mut().map(|previous| &mut previous.spec);
+                for spec in previous.into_iter().chain([&mut record.spec]) {
+                    if spec.protection.enabled.is_none() {
+                        spec.protection.enabled = Some(true);
+                        spec.protection.enabled = Some(spec.validate_managed().is_ok());
+                    }
+                }
+                Ok(())
+            })?;
+            self.shared.notify_store_changed();
+        }
+        Ok(())
     }
 
     fn refresh_records(&mut self) -> Result<(), Error> {
@@ -268,9 +329,9 @@ impl<S: Store> Daemon<S> {
         }
         self.check_clone()?;
         self.check_rollback()?;
-        let is_restored = self.check_restore()?;
-        let has_older_record = self.check_seen_records()?;
-        if is_restored || self.repair_tampering()? || has_older_record {
+        let age = self.repair_store()?;
+        let is_restored = age == StoreAge::BeforeReport;
+        if age != StoreAge::Current {
             self.refresh_records()?;
             self.reconciler = Reconciler::new(self.config.name.clone());
             self.claims.clear();

@@ -10,6 +10,7 @@ use crate::host::locks::HostLocks;
 use crate::host::space::HostSpace;
 use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable_because};
 use pollux_api::{Error, Heartbeat, Histogram};
+use pollux_arbiter::Epoch;
 use pollux_cluster::{ClusterView, Defect, DiskCondition, Evidence, HostEvidence, HostName, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -48,6 +49,12 @@ pub(crate) struct Inner {
     /// When the store last had this host's current report.
     pub(crate) reported_at: Option<Instant>,
     pub(crate) liveness: Liveness,
+    /// The epoch of the store's location that this host has saved.
+    pub(crate) store_epoch: Epoch,
+    /// The webhook's record as it was last read, for a forced move.
+    pub(crate) webhook: Option<crate::store::webhook::WebhookRecord>,
+    /// Why the built-in store could not leave this host.
+    pub(crate) store_move_error: Option<Error>,
     pub(crate) disk: DiskProbes,
     /// See [`pollux_cluster::HostReport::is_leaving`].
     pub(crate) is_leaving: bool,
@@ -92,7 +99,8 @@ impl Inner {
 
     /// Returns this host's heartbeat for a receiver that has `asked` about these hosts.
     pub(crate) fn heartbeat(&self, local_host: &HostName, asked: &[HostName]) -> Heartbeat {
-        Heartbeat { evidence: self.own_evidence(), ..self.liveness.heartbeat(local_host, asked, Instant::now()) }
+        let liveness = self.liveness.heartbeat(local_host, asked, Instant::now());
+        Heartbeat { evidence: self.own_evidence(), store_epoch: self.store_epoch.0, ..liveness }
     }
 }
 

@@ -116,9 +116,9 @@ impl<S: Store> Delivery<S> {
     /// Posts at most one event, and records the result.
     fn step(&mut self, view: &ClusterView) -> Result<Progress, Error> {
         let backoff = self.backoff.take();
-        let Some(StoredWebhook { entry, record }) = webhook::get(&mut self.store, &self.key)? else {
-            return Ok(Progress::Idle);
-        };
+        let stored = webhook::get(&mut self.store, &self.key)?;
+        self.shared.lock().webhook = stored.as_ref().map(|stored| stored.record.clone());
+        let Some(StoredWebhook { entry, record }) = stored else { return Ok(Progress::Idle) };
         let backoff = backoff.filter(|backoff| backoff.url == record.url);
         let updated = match role(view, &self.local_host, &record.sender) {
             Role::Standby => return Ok(Progress::Idle),

@@ -6,7 +6,7 @@
 
 use crate::processes::{PARENT_PID_ENV, command_with_prefix, free_address, wait_until};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{Client, HostName, Role, State, WorkloadClient, WorkloadInfo, paths};
+use pollux_api::{Client, ErrorCode, HostName, Role, State, WorkloadClient, WorkloadInfo, paths};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The flag of `cluster join` for a host that only publishes ports: it has no memory for replicas.
 pub const NO_REPLICAS_FLAG: &str = "--memory=0M";
@@ -25,6 +25,9 @@ pub const NO_REPLICAS_FLAG: &str = "--memory=0M";
 const HOST_MARKER_ENV: &str = "POLLUX_LOCAL_HOST";
 /// How long a daemon may take to respond after its start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a daemon that responds is given to reach the store. It may be right not to: the store can be on a host that is
+/// down.
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the processes of a host may take to exit. A guest without a backup shuts down first.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long to wait until a workload has an up-to-date backup. Allows for a full disk copy and one retry on a busy
@@ -100,13 +103,19 @@ impl LocalCluster {
         Ok(Self { directory: directory.keep(), hosts, children: Mutex::default(), watchdog })
     }
 
-    /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`.
+    /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`, or empty
+    /// for the built-in store.
     ///
     /// Fails if `pollux cluster init` fails, or as [`Self::join`] and [`Self::restart_host`] do.
     pub fn initialize(&self, store: &str) -> Result<()> {
         for host in 0..self.hosts.len() {
             if host == 0 {
-                self.set_up_host(0, &["cluster", "init", "--name", &Self::host_name(0).0, "--store", store])?;
+                let name = Self::host_name(0).0;
+                let mut command = vec!["cluster", "init", "--name", &name];
+                if !store.is_empty() {
+                    command.extend(["--store", store]);
+                }
+                self.set_up_host(0, &command)?;
             } else {
                 self.join(host, 0)?;
             }
@@ -216,13 +225,17 @@ impl LocalCluster {
         WorkloadClient::for_socket(&paths::socket(&paths::host_run_dir(&self.host_dir(host)), name))
     }
 
-    /// Starts the daemon of a host that is down, and waits until it responds.
+    /// Starts the daemon of a host that is down, and waits until it responds, and up to 3 s for its store.
     ///
     /// Fails if the daemon cannot be started, exits, or does not respond within 30 s.
     pub fn restart_host(&self, host: usize) -> Result<()> {
         let mut command = self.command(host);
         command.args(["serve", "daemon"]);
-        self.spawn_until_ready(command, &self.host_dir(host), || self.client(host).daemon().list().ok().map(drop))
+        let started = Instant::now();
+        self.spawn_until_ready(command, &self.host_dir(host), || match self.client(host).daemon().list() {
+            Err(error) if error.code != ErrorCode::StoreUnavailable || started.elapsed() < STORE_TIMEOUT => None,
+            _ => Some(()),
+        })
     }
 
     fn spawn_until_ready<T>(&self, mut command: Command, directory: &Path, ready: impl Fn() -> Option<T>) -> Result<T> {

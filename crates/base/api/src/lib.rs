@@ -36,11 +36,12 @@ pub use management::*;
 pub use pollux_cluster::{
     BackupPace, BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit,
     ExitReason, Health, HostName, Lineage, Rollout, RolloutState, Run, SlowBackup, State, TaskResult, space,
+    store_hint,
 };
 pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{
     ContainerAction, ExecRequest, Heartbeat, InspectSnapshotInfo, MAX_STDIN_BYTES, Membership, ReplicaRequest, Request,
-    Response, RunnerUpgrade, STDIN_WINDOW, Side, StreamRequest, Task, WindowSize,
+    Response, RunnerUpgrade, STDIN_WINDOW, Side, StoreAccess, StreamRequest, Task, WindowSize,
 };
 pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;

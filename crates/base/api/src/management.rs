@@ -178,6 +178,35 @@ pub struct ListenerInfo {
     pub ca: String,
 }
 
+/// Where the cluster's store is, and what a forced move would leave behind.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StoreInfo {
+    pub url: String,
+    /// The host that serves the store, if it is built in.
+    pub host: Option<HostName>,
+    /// Why this host cannot use the store.
+    pub fault: Option<String>,
+    /// The members that do not respond to this host.
+    pub silent_hosts: Vec<HostName>,
+    /// Whether so many hosts respond that the silent ones cannot resume the old store by themselves after a forced move.
+    pub is_forced_move_noticed: bool,
+}
+
+/// A request to move the cluster's store.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct StoreMoveRequest {
+    /// The name of a host, an absolute directory, `witness:HOST:PORT` or `etcd:HOST:PORT,...`. The default is this host,
+    /// but a forced move leaves a store that works where it is.
+    #[serde(default)]
+    pub to: Option<String>,
+    /// Forces the move, and confirms that these hosts are off, and that a store which fails stays off.
+    #[serde(default)]
+    pub off_hosts: Option<Vec<HostName>>,
+}
+
 /// Where the cluster posts its events.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -35,6 +35,11 @@ pub enum Request {
     Heartbeat(Heartbeat),
     /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
     Membership,
+    /// Between hosts only. The receiver uses this store from now on, unless it knows a later one. Returns
+    /// [`Response::Store`] with the one that it uses then.
+    Store(Option<StoreAccess>),
+    /// Between hosts only. Fails if the receiver could not use the store after a move to `url`.
+    ProbeStore { url: String },
     /// Between hosts only. Returns [`Response::File`] for a boot file, or for the output of a run.
     File { name: String, file: String },
     /// Between hosts only, for the receiver's files of the workload `name`.
@@ -148,10 +153,14 @@ pub enum ReplicaRequest {
         bandwidth: Option<ByteSize>,
     },
     /// Writes the claim of the replica's `generation` into a store that has lost it. `placeholder` becomes the holder of
-    /// the lost generations before it.
+    /// the lost generations before it. A deferred claim then waits no longer.
     RestoreClaim {
         generation: u64,
         placeholder: String,
+    },
+    /// Tells a primary the address at which other hosts reach it now.
+    SetAddress {
+        address: String,
     },
     /// Cancels the copy to a new backup or snapshot that is in progress.
     CancelJoin,
@@ -313,6 +322,7 @@ pub enum Response {
     Changed,
     Heartbeat(Heartbeat),
     Membership(Membership),
+    Store(StoreAccess),
     /// `bytes` raw bytes follow this message.
     File {
         bytes: u64,
@@ -402,6 +412,9 @@ pub struct Heartbeat {
     /// What the sender's probes have found.
     #[serde(default)]
     pub evidence: pollux_cluster::HostEvidence,
+    /// The epoch of the store that the sender uses.
+    #[serde(default)]
+    pub store_epoch: u64,
 }
 
 /// The cluster configuration that a newly enrolled host receives.
@@ -409,12 +422,19 @@ pub struct Heartbeat {
 pub struct Membership {
     /// The new host's name.
     pub name: HostName,
-    /// The URL of the cluster's shared store.
-    pub store: String,
     /// The key with which the workloads' specifications are encrypted in the store.
     pub record_key: [u8; 32],
-    /// The witnesses (tie-breaker servers) that the cluster trusts, each as a line of the known-peers file.
-    pub witnesses: Vec<String>,
+    pub store: StoreAccess,
+}
+
+/// What a host needs to use the cluster's store.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoreAccess {
+    /// See [`pollux_arbiter::Epoch`].
+    pub epoch: u64,
+    pub url: String,
+    /// The witnesses that the cluster trusts and the host of a built-in store, each as a line of the known-peers file.
+    pub servers: Vec<String>,
     /// The contents of the certificate and key files for etcd, keyed by their parameter name in the URL.
     pub files: BTreeMap<String, String>,
 }

@@ -679,6 +679,8 @@ pub enum StoreFault {
     Unusable(String),
     /// The store lacks the claim of this replica's generation.
     ClaimMissing,
+    /// The store has started while this replica had no peer, and may have been restored. The replica claims later.
+    ClaimDeferred,
 }
 
 /// Faults of the host's devices.

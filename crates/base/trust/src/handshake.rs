@@ -72,7 +72,8 @@ impl Service {
     pub fn server_roles(self) -> &'static [Role] {
         match self {
             Self::Replication | Self::GatewayLink | Self::Daemon => &[Role::Host],
-            Self::Witness => &[Role::Witness],
+            // A host serves the built-in store.
+            Self::Witness => &[Role::Witness, Role::Host],
         }
     }
 }

@@ -21,17 +21,20 @@
 //! A replica deletes the claims that are more than [`RETAINED_CLAIMS`] generations older than its own. A claimant that was
 //! suspended meanwhile could record such a generation again, so [`Arbiter::claim`] also looks at the newest one.
 //!
-//! `pollux-protocol` decides when to claim.
+//! `pollux-protocol` decides when to claim. [`relocation`] moves a store, and [`grace`] defers a claim to one that may
+//! have been restored.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
+pub mod grace;
 mod identity;
 pub mod kv;
+pub mod relocation;
 
-pub use identity::{ArbiterId, Secret, decode_marker, encode_marker};
+pub use identity::{ArbiterId, Epoch, Location, Marker, MarkerState, Secret, decode_marker, encode_marker};
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -56,6 +56,8 @@ impl SlowHosts {
 /// Why a working backup should be replaced, from the least urgent to the most.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Objection {
+    /// The store would fail together with it, and another host is eligible.
+    HasStore,
     Limiting,
     /// Its daemon is down. That may be a restart, and the backup still follows the primary.
     Silent,
@@ -102,7 +104,8 @@ fn objection_to(
     // A backup that has failed a handover would fail the next one too.
     let failed = failure.map(|failure| Objection::Unfit(failure.cause.clone()));
     let unreached = workload.unreachable_hosts.contains(host).then_some(Objection::Unreached);
-    [defect, misplaced, failed, unreached].into_iter().flatten().max()
+    let has_store = (view.has_store(host) && view.is_leaving_store_host(workload)).then_some(Objection::HasStore);
+    [defect, misplaced, failed, unreached, has_store].into_iter().flatten().max()
 }
 
 /// Returns the working backup that is the first to be replaced or released. Of equal ones, that is the oldest.
@@ -265,7 +268,7 @@ impl Reconciler {
     /// Returns the objection to a backup, unless that may still prove to be transient.
     fn confirm_objection(&mut self, workload: &WorkloadState, rated: &RatedBackup<'_>) -> Option<Objection> {
         let BackupAssignment { host, number, .. } = rated.backup;
-        if matches!(rated.objection, None | Some(Objection::Misplaced | Objection::Unreached)) {
+        if matches!(rated.objection, None | Some(Objection::Misplaced | Objection::Unreached | Objection::HasStore)) {
             self.stop_timer(workload, Timer::BackupFaulty);
         } else if self.elapsed(workload, Timer::BackupFaulty, *number) <= FAULT_TIMEOUT {
             return None;
@@ -314,11 +317,18 @@ impl Reconciler {
         objection: Option<&Objection>,
     ) -> Vec<&'a HostName> {
         let slow_at = |host: &HostName| self.slow_hosts.get(&workload.name)?.0.get(host).copied();
+        let may_be_fast =
+            |host: &HostName| slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > SLOW_RETRY_DELAY);
         let is_worth_trying = |host: &&HostName| match objection {
-            Some(Objection::Limiting | Objection::Behind) if view.judge_host(host) != Fitness::Sound => false,
+            Some(Objection::Limiting | Objection::Behind | Objection::HasStore)
+                if view.judge_host(host) != Fitness::Sound =>
+            {
+                false
+            }
             // The workload may outrun every host. It is protected meanwhile, so each host is tried only once.
-            Some(Objection::Limiting) => slow_at(host).is_none(),
-            Some(Objection::Behind) => slow_at(host).is_none_or(|at| self.now.saturating_sub(at) > SLOW_RETRY_DELAY),
+            Some(Objection::Limiting) => slow_at(host).is_none() && !view.has_store(host),
+            Some(Objection::Behind) => may_be_fast(host),
+            Some(Objection::HasStore) => !workload.unreachable_hosts.contains(host) && may_be_fast(host),
             Some(Objection::Unreached) => !workload.unreachable_hosts.contains(host) && slow_at(host).is_none(),
             // The last replacement may have been released because it was behind.
             Some(Objection::Misplaced) => {
@@ -443,18 +453,22 @@ impl Reconciler {
         Some(without_backup(workload, backup, Some(Event::new(EventKind::BackupFailed, text))))
     }
 
-    /// Moves one primary at a time to a host that has far fewer, such as one that has returned after a failure.
+    /// Moves a primary off the store's host, or one at a time to a host that has far fewer, such as one that has returned
+    /// after a failure.
     fn balance(&self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
         let is_movable = !workload.is_pinned && workload.task.is_none() && workload.phase.start().is_none();
         if !is_movable || workload.backups.is_empty() || view.load(&self.local_host).outgoing_clones > 0 {
             return None;
+        }
+        if let Some(updated) = view.with_primary_off_store_host(workload) {
+            return Some(update_step(updated, None));
         }
         less_loaded_host(view, &self.local_host, view.alive.iter(), BALANCE_DIFFERENCE)?;
         let is_moving = |other: &WorkloadState| other.home == self.local_host && other.task.is_some();
         let replaced = workload.backups.last().map(|backup| &backup.host);
         let replicas = Replicas { primary_host: &self.local_host, replaced };
         let can_run = |host: &&HostName| match workload.backup_on(host) {
-            _ if view.judge(host, &workload.name) != Fitness::Sound => false,
+            _ if view.judge(host, &workload.name) != Fitness::Sound || view.has_store(host) => false,
             Some(_) => view.check_successor(host, workload).is_ok(),
             None => {
                 workload.requirements.preferred_hosts.is_empty()

@@ -431,6 +431,8 @@ pub enum EventKind {
     SetAside,
     /// A host has found that the store is older than what the host has written to it.
     StoreRestored,
+    /// The store has moved to another location.
+    StoreMoved,
     /// A host has written back a record that was forged, deleted or replaced by an older one.
     RecordRepaired,
     /// A second daemon has started with the name of a running one.

@@ -96,6 +96,18 @@ pub(crate) fn recover_hint(workload: &WorkloadState) -> String {
     format!("`pollux cluster recover {}` lists the copies, and the data that each one would lose", workload.name)
 }
 
+/// Says what an operator can do about a store that fails. `store_host` serves it, if it is built in.
+#[must_use]
+pub fn store_hint(store_host: Option<&str>) -> String {
+    match store_host {
+        Some(host) => format!(
+            "the store is on {host}; start each host that is down, or if one stays off, run `pollux cluster store move \
+             --force` on one that is up"
+        ),
+        None => "repair the store; if it is lost for good, run `pollux cluster store move --force`".into(),
+    }
+}
+
 fn daemon_hint(host: &HostName) -> String {
     format!("bring {host} back; if only its daemon has exited, run `pollux serve daemon --detach` there")
 }
@@ -119,7 +131,7 @@ impl ClusterView {
             let state =
                 if has_stopped && self.primary(&workload.name).is_none() { State::Stopped } else { State::Degraded };
             let cause = format!("the store cannot decide a failover, and this state may be out of date: {fault}");
-            return new_diagnosis(state, cause, "repair the store; `pollux doctor` has the details");
+            return new_diagnosis(state, cause, store_hint(self.store_host.as_ref().map(|host| &*host.0)));
         }
         let diagnosis = match self.primary(&workload.name) {
             Some(primary) => self.diagnose_running(workload, primary),
@@ -223,7 +235,7 @@ impl ClusterView {
         // While a backup is being replaced, the workload does not need the one that joins or leaves.
         let has_enough = backups.len() - faults.len() >= wanted.max(1);
         let mut faults = faults.into_iter().filter(|fault| fault.state != State::Protecting || !has_enough);
-        let fault = faults.next().or_else(|| self.diagnose_store(host, &backups));
+        let fault = faults.next().or_else(|| self.diagnose_store(workload, host, &backups));
         let mut diagnosis = fault.or_else(|| self.diagnose_gateways(workload)).unwrap_or_else(|| {
             let plural = if backups.len() > 1 { "s" } else { "" };
             let mut cause = format!("it runs on {host} and its backup{plural} on {}", join(backups.iter().copied()));
@@ -319,6 +331,9 @@ impl ClusterView {
                 ),
                 format!("check the store, and the route and the credentials with which {host} reaches it"),
             ),
+            (Some(ReplicaFault::ClaimDeferred), _) => {
+                degraded(format!("its {role} on {host} waits for the store, which has just started"), NO_HINT)
+            }
             (Some(ReplicaFault::Paused), _) => degraded("it is paused".into(), format!("pollux unpause {name}")),
             (None, Some(Health::NotReady(cause))) => {
                 degraded(format!("its health check has not passed yet: {cause}"), NO_HINT)
@@ -372,9 +387,22 @@ impl ClusterView {
     }
 
     /// Reports a store that would fail together with a replica's host, and so could not decide that failover.
-    fn diagnose_store(&self, primary: &HostName, backups: &[&HostName]) -> Option<Diagnosis> {
+    fn diagnose_store(&self, workload: &WorkloadState, primary: &HostName, backups: &[&HostName]) -> Option<Diagnosis> {
         let mut hosts = core::iter::once(primary).chain(backups.iter().copied());
         let host = hosts.find(|host| !self.store.survives_loss_of(&[host]))?;
+        if self.has_store(host) {
+            let cause = format!(
+                "it runs on {primary} and its backup on {}, but {host} also has the store; if {host} fails, the workload \
+                 pauses until `pollux cluster store move --force`",
+                join(backups.iter().copied())
+            );
+            if self.is_leaving_store_host(workload) {
+                return degraded(format!("{cause}; its replica is leaving {host}"), NO_HINT);
+            }
+            let hint = "add a host (`pollux cluster token NAME`), or move the store to a machine without replicas \
+                        (`pollux cluster store move`)";
+            return degraded(cause, hint);
+        }
         let down: Vec<_> =
             self.store.members.iter().filter(|member| !member.is_up).map(|member| &*member.address).collect();
         let hint = match down.is_empty() {
@@ -446,8 +474,8 @@ impl ClusterView {
                 State::Starting,
                 format!("its replica on {host} has lost its peer, and asks the store to continue"),
                 format!(
-                    "if this persists, check that {host} can reach the store; if that was restored or rebuilt, bring all \
-                     hosts back, or `pollux restart` it"
+                    "if this persists, check that {host} can reach the store; if that was restored, bring all hosts back, \
+                     or run `pollux cluster store move --force`"
                 ),
             ),
         }

@@ -38,11 +38,12 @@ mod placement;
 mod reachability;
 mod reconciler;
 mod report;
+mod restore;
 mod rollout;
-mod seen;
 mod shutdown;
 pub mod space;
 mod start;
+mod store_host;
 mod task;
 mod view;
 mod volumes;
@@ -54,7 +55,7 @@ pub use desired::{
     BackupAssignment, DesiredState, EXTENDED_FORMAT, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT,
     Requested, Requirements, RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
-pub use diagnosis::{Diagnosis, Problem, State};
+pub use diagnosis::{Diagnosis, Problem, State, store_hint};
 pub use equal_copies::FinalDisks;
 pub use fitness::{Defect, DiskCondition, Evidence, Fitness, HostEvidence, LinkFault};
 pub use forks::Fork;
@@ -71,10 +72,11 @@ pub use report::{
     BackupPace, CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
     ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, SlowBackup, VersionRange,
 };
+pub use restore::{RecordName, SeenRecords, StoreAge, StoreEvidence};
 pub use rollout::{Rollout, RolloutState};
-pub use seen::{RecordName, SeenRecords};
 pub use shutdown::{Departure, RETURN_TIMEOUT};
 pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
+pub use store_host::{StoreResumption, is_forced_move_noticed};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
 pub use volumes::{
     Attachment, ImageLocation, Integrity, LocalImage, LocalVolume, Owner, PlannedVolumeStep, VolumeContent, VolumeCopy,

@@ -168,6 +168,7 @@ pub(crate) struct Suitability {
     was_unreachable: bool,
     is_slow: bool,
     preference: usize,
+    has_store: bool,
     needs_whole_copy: bool,
 }
 
@@ -181,6 +182,7 @@ pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &H
         was_unreachable: workload.unreachable_hosts.contains(host),
         is_slow: matches!(view.judge(host, &workload.name), Fitness::Slow | Fitness::Limiting),
         preference: preferred.unwrap_or(usize::MAX),
+        has_store: view.has_store(host),
         needs_whole_copy: !has_volume && (!has_run || lacks_disks),
     }
 }

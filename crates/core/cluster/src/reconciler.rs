@@ -67,7 +67,8 @@ pub enum Step {
     SetAside(String),
     /// Delete this host's disks, which are far behind those of two other hosts.
     DeleteCopy,
-    /// Tell the local replica to write the claim of this generation, which the store has lost, again.
+    /// Tell the local replica that no later generation than this one was granted. It writes its claim again if the store has
+    /// lost that, and no longer defers the next one.
     RestoreClaim { generation: u64 },
     /// Write this host's report, and then tell the local primary to clone itself to the backup at `address`. The report
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
@@ -121,6 +122,7 @@ pub(crate) enum Timer {
     HandoverRetry,
     HandoverRefused,
     ClaimMissing,
+    ClaimOutdated,
     Orphaned,
     Rival,
     Forked,
@@ -317,7 +319,8 @@ impl Reconciler {
         if must_stop && matches!(state, ReplicaState::TakingOver { .. } | ReplicaState::Unresponsive) {
             is_stuck = self.is_stop_overdue(workload, *number);
         }
-        if is_replaced || is_test_target || is_stuck {
+        let is_outdated = self.is_claim_outdated(view, workload, replica);
+        if is_replaced || is_test_target || is_stuck || is_outdated {
             return Some(Step::Kill(*number));
         }
         // The attempts fail for ever if the store has granted the generation twice, and must not prevent a shutdown.
@@ -390,17 +393,39 @@ impl Reconciler {
         self.elapsed(workload, Timer::Forked, primary.replica.number) > REPORT_DELAY
     }
 
-    /// Returns whether the store has lost the claim of the local replica's generation, and no later one was granted.
+    /// Returns whether the local replica waits for a claim that it may never write back, because another host has a copy of a
+    /// later generation. The workload can start from that copy only after this replica has ended.
+    fn is_claim_outdated(&mut self, view: &ClusterView, workload: &WorkloadState, local: &ReplicaReport) -> bool {
+        let is_waiting = matches!(local.state, ReplicaState::TakingOver { .. })
+            && local.faults.contains(&ReplicaFault::ClaimMissing);
+        let has_later_copy = view.last_reports(&workload.name).any(|(host, other)| {
+            // Without data, a workload restarts in a low generation, whatever a failed host has last reported.
+            let is_report_valid = workload.requirements.has_data || view.is_alive(host);
+            is_report_valid && other.generation() > local.generation()
+        });
+        if !is_waiting || !has_later_copy {
+            self.stop_timer(workload, Timer::ClaimOutdated);
+            return false;
+        }
+        self.elapsed(workload, Timer::ClaimOutdated, local.number) > REPORT_DELAY
+    }
+
+    /// Returns whether the store has lost the claim of the local replica's generation or may have lost a later one, and no
+    /// later one was granted.
     fn may_restore_claim(&mut self, view: &ClusterView, workload: &WorkloadState, local: &ReplicaReport) -> bool {
+        let is_deferred = local.faults.contains(&ReplicaFault::ClaimDeferred);
+        let is_doubtful = is_deferred || local.faults.contains(&ReplicaFault::ClaimMissing);
         // A primary that serves has not been replaced, or it would have lost a backup and be waiting for the store. Of
         // a replica that is waiting, only the reports of all hosts show that.
         let is_proven = match local.state {
-            ReplicaState::Primary { .. } => true,
-            ReplicaState::TakingOver { .. } => view.hosts.keys().all(|host| view.is_alive(host)),
+            ReplicaState::Primary { .. } if !is_deferred => true,
+            ReplicaState::Primary { .. } | ReplicaState::TakingOver { .. } => {
+                view.hosts.keys().all(|host| view.is_accounted_for(host))
+            }
             _ => false,
         };
         let is_newest = view.last_reports(&workload.name).all(|(_, other)| other.generation() <= local.generation());
-        if !local.faults.contains(&ReplicaFault::ClaimMissing) || !is_proven || !is_newest {
+        if !is_doubtful || !is_proven || !is_newest {
             self.stop_timer(workload, Timer::ClaimMissing);
             return false;
         }
@@ -511,7 +536,7 @@ impl Reconciler {
             workload.phase.awaits_backup() && !observed.phase.awaits_backup() && observed.phase.has_backup();
         let should_run = workload.requested.desired == DesiredState::Running;
         if is_first_backup && should_run && workload.runs.is_empty() && workload.task.is_none() {
-            let is_sound = |host: &&HostName| view.judge(host, name) == Fitness::Sound;
+            let is_sound = |host: &&HostName| view.judge(host, name) == Fitness::Sound && !view.has_store(host);
             let backup_hosts = workload.backups.iter().map(|backup| &backup.host).filter(is_sound);
             if let Some(to) = less_loaded_host(view, local_host, backup_hosts, 2).cloned() {
                 observed.task = Some(Task { number: observed.allocate_number(), kind: TaskKind::MovePrimary { to } });

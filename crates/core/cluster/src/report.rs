@@ -77,6 +77,10 @@ pub struct HostReport {
     pub is_leaving: bool,
     /// Whether the host is stopping its replicas, and starts no others.
     pub is_shutting_down: bool,
+    /// Another host has set this in a forced move of the store, after an operator has confirmed that this one is off. The
+    /// host's next report ends it.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub is_confirmed_off: bool,
     /// The addresses of the host's interfaces, which workloads may not reach.
     pub addresses: Vec<core::net::IpAddr>,
     /// The free space of the state directory that is not promised to a disk, rounded down.
@@ -246,6 +250,9 @@ pub enum ReplicaFault {
     /// The store lacks the claim of this replica's generation, and so decides no failover.
     #[error("has no claim in the store")]
     ClaimMissing,
+    /// The store has just started, and the replica claims only when that cannot have forgotten a takeover.
+    #[error("waits for a store that has just started")]
+    ClaimDeferred,
     /// The store has granted a later generation to another process.
     #[error("has been replaced")]
     ClaimSuperseded,

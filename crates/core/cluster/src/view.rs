@@ -69,6 +69,8 @@ pub struct ClusterView {
     /// The state of the newest claim, for the workloads for which it was read.
     pub claims: BTreeMap<WorkloadName, ClaimState>,
     pub store: StoreStatus,
+    /// The host that serves the store, if that is built in.
+    pub store_host: Option<HostName>,
     /// The hosts that report each workload.
     reporters: BTreeMap<WorkloadName, Vec<HostName>>,
     loads: BTreeMap<HostName, HostLoad>,
@@ -103,7 +105,11 @@ pub(crate) struct PrimaryInfo<'a> {
 
 impl ClusterView {
     /// Rebuilds the indexes, with which a query about one workload does not depend on the size of the cluster.
+    ///
+    /// Removes each host from `alive` that an operator has confirmed to be off. After an outage of the store such a host seems
+    /// up for a moment, and the primary in its last report would replace the backup that is about to take over.
     pub fn index(&mut self) {
+        self.alive.retain(|host| !self.reports.get(host).is_some_and(|report| report.is_confirmed_off));
         self.judgements = self.judge_hosts();
         self.reporters.clear();
         for (host, report) in self.reports.iter().filter(|(host, _)| self.hosts.contains_key(host)) {
@@ -182,6 +188,11 @@ impl ClusterView {
     #[must_use]
     pub fn is_alive(&self, host: &HostName) -> bool {
         self.alive.contains(host)
+    }
+
+    /// Returns whether `host` can have no replica that its report lacks: it is alive, or an operator has found it off.
+    pub(crate) fn is_accounted_for(&self, host: &HostName) -> bool {
+        self.is_alive(host) || self.reports.get(host).is_some_and(|report| report.is_confirmed_off)
     }
 
     /// Returns whether all replicas must leave `host`: it is drained, it shuts down, or it is no member.

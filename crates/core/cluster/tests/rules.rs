@@ -12,6 +12,8 @@ mod maintenance;
 mod placement;
 #[path = "rules/starts.rs"]
 mod starts;
+#[path = "rules/stores.rs"]
+mod stores;
 #[path = "rules/volumes.rs"]
 mod volumes;
 mod world;

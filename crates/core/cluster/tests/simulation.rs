@@ -13,8 +13,8 @@ use pollux_cluster::*;
 use std::time::Duration;
 use world::half_broken::DETECTION_TICKS;
 use world::{
-    DiskName, GenerationChange, HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store, StoreLoad, TICK,
-    host, workload_name,
+    Confirmation, DiskName, GenerationChange, HEARTBEAT_TICKS, HostSnapshot, HostTrouble, Role, SimCluster, Store,
+    StoreLoad, TICK, host, workload_name,
 };
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
@@ -30,6 +30,17 @@ fn random_faults_end_in_a_protected_cluster() {
         0..=3 => Simulation::with_volumes(seed, 2 + seed as usize % 11 % 2).run(),
         _ => Simulation::with_disks(seed).run(),
     });
+}
+
+#[test]
+fn random_faults_and_moves_of_a_built_in_store_end_in_a_protected_cluster() {
+    run_seeds(|seed| Simulation::with_built_in_store(seed).run());
+}
+
+/// In this seed, a slow backup moves to the store's host, and its earlier host is the only other one.
+#[test]
+fn backup_returns_from_the_host_of_the_store_to_one_that_was_slow() {
+    Simulation::with_built_in_store(7785).run();
 }
 
 /// In this seed, an operator recovers a workload two seconds after a restore. The host with the newest disk is cut off, but
@@ -67,6 +78,10 @@ fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration)
         cluster.run_until(timeout, has_settled);
         if cluster.diagnose(name).state == State::CrashLoop {
             cluster.run_until(CRASH_FREE_RUN, has_settled);
+        }
+        // The only other host may have been too slow a moment ago.
+        if cluster.store.view.is_leaving_store_host(cluster.workload(name)) {
+            cluster.run_until(SLOW_RETRY_DELAY, has_settled);
         }
         if !is_forked(cluster) {
             break;
@@ -139,6 +154,12 @@ impl Simulation {
         simulation.with_saved_state()
     }
 
+    fn with_built_in_store(seed: u64) -> Self {
+        let mut simulation = if seed % 11 <= 3 { Self::with_volumes(seed, 2) } else { Self::with_disks(seed) };
+        simulation.cluster.move_store(HOSTS[seed as usize % HOSTS.len()]);
+        simulation
+    }
+
     fn with_saved_state(mut self) -> Self {
         self.cluster.workload_mut(WORKLOADS[1]).requirements.has_published_ports = true;
         self.saved_store = self.cluster.save_store();
@@ -175,6 +196,7 @@ impl Simulation {
                 39.. => self.break_partly(name),
                 _ => {}
             }
+            self.operate_store(name);
             let idle_ticks = self.cluster.random.below(80);
             self.cluster.run_until(TICK * idle_ticks as u32, |_| false);
             if idle_ticks > HEARTBEAT_TICKS + 10 {
@@ -182,6 +204,28 @@ impl Simulation {
             }
         }
         self.converge();
+    }
+
+    /// Sometimes moves a built-in store to the host `name`, or forces it there after its host has failed.
+    fn operate_store(&mut self, name: &str) {
+        let cluster = &mut self.cluster;
+        let Some(store_host) = cluster.built_in_store.as_ref().map(|store| store.host.0.clone()) else { return };
+        let kind = cluster.random.below(20);
+        match kind {
+            0 | 1 => cluster.move_store(name),
+            2 => cluster.kill_host(&store_host),
+            3 => cluster.host_mut(&store_host).is_partitioned = true,
+            _ => {}
+        }
+        if !(2..8).contains(&kind) || !self.is_destructive {
+            return;
+        }
+        let waited_ticks = cluster.random.below(60);
+        cluster.run_until(TICK * waited_ticks as u32, |_| false);
+        let confirmation = if cluster.random.below(8) == 0 { Confirmation::False } else { Confirmation::True };
+        if cluster.force_store(name, confirmation) && cluster.prints_steps {
+            println!("  tick {}: the store is forced from {store_host} to {name}: {confirmation:?}", cluster.tick);
+        }
     }
 
     fn repair(&mut self, name: &str) {
@@ -289,7 +333,7 @@ impl Simulation {
             2 => self.saved_hosts = HOSTS.map(|name| cluster.save_host(name)),
             _ if !self.is_destructive => {}
             3 => cluster.damage_block(name, disk),
-            4 => cluster.rebuild_store(),
+            4 => cluster.replace_with_empty_store(),
             5 => cluster.clone_disk(&primary.0, name, disk),
             _ => {
                 // The primary's disk matters most, and only if no backup takes over.

@@ -22,6 +22,8 @@ const ETCD_MEMBERS: usize = 3;
 /// Which store a test bed has. A store outside the hosts runs in the hub, if there is one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreKind {
+    /// The built-in store of the first host.
+    BuiltIn,
     /// A directory that all hosts share.
     Directory,
     /// `pollux serve witness`, outside the hosts.
@@ -52,6 +54,7 @@ enum Backend {
 impl Store {
     pub(crate) fn start(layout: &Layout, cluster: &LocalCluster) -> Result<Self> {
         match &layout.store {
+            StoreKind::BuiltIn => Ok(Self { url: String::new(), backend: Backend::External }),
             StoreKind::Directory => {
                 let directory = cluster.directory().join("store");
                 Ok(Self { url: directory.display().to_string(), backend: Backend::Directory(directory) })
@@ -118,7 +121,7 @@ impl Store {
         Ok(Self { url, backend: Backend::Etcd { cluster: Mutex::new(etcd), members } })
     }
 
-    /// The value of `cluster init --store`.
+    /// The value of `cluster init --store`. Empty for the built-in store.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url

@@ -163,7 +163,7 @@ impl Testbed {
         Ok(())
     }
 
-    /// Starts a host's daemon unless it runs. Fails if the daemon exits, as it does when it cannot reach the store.
+    /// Starts a host's daemon unless it runs. Fails if the daemon exits.
     pub fn start_daemon(&self, host: usize) -> Result<()> {
         if self.client(host).daemon().is_listening() {
             return Ok(());

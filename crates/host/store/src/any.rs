@@ -5,7 +5,8 @@ use crate::etcd::{EtcdError, EtcdStore};
 use crate::kubernetes::{KubernetesError, KubernetesStore};
 use crate::witness::{WitnessClient, WitnessError};
 use pollux_arbiter::kv::{Entry, KvStore, StoreHealth, StoreRevision, WriteOutcome};
-use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision};
+use pollux_arbiter::relocation::{Change, Item, Movable};
+use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision, Marker};
 use pollux_types::{Generation, Hint};
 use std::time::Duration;
 
@@ -31,6 +32,35 @@ pub enum StoreError {
     Etcd(#[from] EtcdError),
     #[error(transparent)]
     Kubernetes(#[from] KubernetesError),
+    /// The built-in store of another host does not respond.
+    #[error("its host {host} does not respond: {source}")]
+    HostUnreachable { host: String, source: std::io::Error },
+    /// This host's built-in store does not decide yet.
+    #[error("it waits for {hosts}, which may have replaced it while this host was off")]
+    Suspended { hosts: String },
+    /// The URL leads to the store of another cluster.
+    #[error("the store {url} has the ID {found}, expected {expected}")]
+    OtherStore { url: String, found: ArbiterId, expected: ArbiterId },
+    /// The file with the store's location is invalid, or cannot be written.
+    #[error("cannot use {path}: {source}")]
+    LocationFile { path: std::path::PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Url(#[from] crate::ParseStoreUrlError),
+    #[error("a store in Kubernetes cannot move")]
+    Immovable,
+}
+
+impl StoreError {
+    /// Returns the marker of a store that has refused a request because it is not active.
+    #[must_use]
+    pub fn inactive_marker(&self) -> Option<&Marker> {
+        match self {
+            Self::Directory(DirectoryError::Inactive { marker, .. })
+            | Self::Witness(WitnessError::Inactive { marker, .. }) => Some(marker),
+            Self::Etcd(EtcdError::Inactive { marker, .. }) => Some(marker),
+            _ => None,
+        }
+    }
 }
 
 impl Hint for StoreError {
@@ -40,6 +70,15 @@ impl Hint for StoreError {
             Self::Witness(error) => error.hint(),
             Self::Etcd(error) => error.hint(),
             Self::Kubernetes(error) => error.hint(),
+            Self::HostUnreachable { host, .. } => Some(format!(
+                "bring {host} back; if it is off, run `pollux cluster store move --force` on another host"
+            )),
+            Self::Suspended { hosts } => Some(format!(
+                "bring {hosts} back; otherwise run `pollux cluster store move --force` on this host, or \
+                     `pollux cluster leave --force` if this host was removed"
+            )),
+            Self::OtherStore { .. } => Some(format!("check that it is the right one; {}", crate::LOST_STORE_HINT)),
+            Self::LocationFile { .. } | Self::Url(_) | Self::Immovable => None,
         }
     }
 }
@@ -64,13 +103,16 @@ impl AnyStore {
         }
     }
 
-    /// How often a replica should call [`Arbiter::probe`] while that succeeds.
-    #[must_use]
-    pub fn probe_interval(&self) -> Duration {
+    /// Returns whether the store has served its current content for `duration`; see [`pollux_arbiter::grace`].
+    ///
+    /// Fails if the store cannot be reached.
+    pub fn has_run_for(&mut self, duration: Duration) -> Result<bool, StoreError> {
         match self {
-            Self::Directory(_) | Self::Witness(_) | Self::Etcd(_) => Duration::from_secs(5),
-            // One API server is the store of every workload in its cluster, and has other clients.
-            Self::Kubernetes(_) => Duration::from_secs(60),
+            Self::Directory(directory) => Ok(directory.uptime()? >= duration),
+            Self::Witness(witness) => Ok(witness.uptime()? >= duration),
+            Self::Etcd(etcd) => Ok(etcd.has_run_for(duration)),
+            // The API server does not say when its own store has started.
+            Self::Kubernetes(_) => Ok(true),
         }
     }
 
@@ -121,6 +163,37 @@ impl Arbiter for AnyStore {
 
     fn probe(&mut self, vm: &str) -> Result<(), StoreError> {
         dispatch!(self, one => one.probe(vm))
+    }
+}
+
+impl Movable for AnyStore {
+    type Error = StoreError;
+
+    fn marker(&mut self) -> Result<Option<Marker>, StoreError> {
+        match self {
+            Self::Directory(directory) => Ok(directory.marker()?),
+            Self::Witness(witness) => Ok(witness.marker()?),
+            Self::Etcd(etcd) => Ok(etcd.marker()?),
+            Self::Kubernetes(_) => Err(StoreError::Immovable),
+        }
+    }
+
+    fn write(&mut self, expected: Option<&Marker>, change: Change<'_>, new: &Marker) -> Result<bool, StoreError> {
+        match self {
+            Self::Directory(directory) => Ok(directory.write(expected, change, new)?),
+            Self::Witness(witness) => Ok(witness.write(expected, change, new)?),
+            Self::Etcd(etcd) => Ok(etcd.write(expected, change, new)?),
+            Self::Kubernetes(_) => Err(StoreError::Immovable),
+        }
+    }
+
+    fn export(&mut self) -> Result<Vec<Item>, StoreError> {
+        match self {
+            Self::Directory(directory) => Ok(directory.export()?),
+            Self::Witness(witness) => Ok(witness.export()?),
+            Self::Etcd(etcd) => Ok(etcd.export()?),
+            Self::Kubernetes(_) => Err(StoreError::Immovable),
+        }
     }
 }
 

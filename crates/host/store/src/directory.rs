@@ -12,19 +12,22 @@
 //! Invariants:
 //! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It is opened again only if
 //!   its path leads to another directory with the same store ID, which a process that starts then would use.
-//! - Only [`DirectoryStore::init`] and [`DirectoryStore::adopt_id`] create the ID file. A directory without one is not a store.
+//! - Only [`DirectoryStore::init`] and a [move](relocation) write the ID file. A directory without one is not a store.
+//! - A write is confirmed only if the store is still active after its `link`. A move seals the store before it lists the
+//!   files, so it copies every confirmed write.
 //! - A claim is decided only if the store ID is unchanged and the previous generation has the holder that the claimant
 //!   expects (`has_predecessor`). Otherwise the store counts as unreachable.
 //!
 //! Any call may hang on a dead file server. Callers that must not block use a separate thread.
 
 mod kv;
+mod relocation;
 
 use crate::random::random_bytes;
 use pollux_arbiter::kv::EntryError;
 use pollux_arbiter::{
-    Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
-    encode_marker, has_predecessor,
+    Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, Marker, MarkerState, decide, decode,
+    decode_marker, encode, encode_marker, has_predecessor,
 };
 use pollux_types::{Generation, Hint};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
@@ -34,7 +37,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The name of the file that identifies a directory as a store.
 pub const ID_FILE_NAME: &str = "pollux-arbiter";
@@ -43,7 +46,7 @@ const TEMP_PREFIX: &str = ".claiming.";
 /// A temporary file older than this, by this host's clock, was left by a dead process.
 const MAX_TEMP_AGE: Duration = Duration::from_secs(3600);
 /// Read limit for a claim or the ID file, far above their actual size.
-const MAX_FILE_BYTES: u64 = 4096;
+const MAX_FILE_BYTES: u64 = 16 << 10;
 /// The buffer of `getdents64(2)`.
 const LISTING_BUFFER_BYTES: usize = 64 << 10;
 /// Claims contain a secret, so only the owner and group may read them.
@@ -59,7 +62,7 @@ const DIRECTORY_MODE: u32 = 0o770;
 pub struct DirectoryStore {
     /// The path at the time of opening, used only in messages.
     path: PathBuf,
-    /// Shared between clones, so that they all follow a store that was restored or rebuilt.
+    /// Shared between clones, so that they all follow a store that was restored or replaced.
     opened: Arc<Mutex<OpenDirectory>>,
     /// Entry versions from the last listing.
     version_cache: kv::VersionCache,
@@ -88,9 +91,9 @@ pub enum DirectoryError {
     /// The store's ID file is missing.
     #[error("store {path} is not initialized")]
     NotInitialized { path: PathBuf },
-    /// A store that is to get another ID has content.
-    #[error("store {path} belongs to another cluster")]
-    InUse { path: PathBuf },
+    /// The store has moved away, or is still moving here.
+    #[error("store {path} {}", marker.state)]
+    Inactive { path: PathBuf, marker: Marker },
     /// The store's ID has changed since it was opened.
     #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
@@ -114,16 +117,18 @@ pub enum DirectoryError {
 impl Hint for DirectoryError {
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Io { .. } => Some("both hosts need read and write access to the store directory".into()),
+            Self::Io { .. } => {
+                Some(format!("all hosts need read and write access to the store directory; {}", crate::LOST_STORE_HINT))
+            }
             Self::Damaged { .. } => Some("remove the file if its VM is not running anywhere".into()),
             Self::OtherVersion { .. } => Some("upgrade Pollux on this host".into()),
             Self::NotInitialized { path, .. } => Some(format!(
                 "if the shared storage is mounted and the store is new, run `pollux cluster store init {}` once, \
-                 on one host; if its content was lost, run `pollux cluster rebuild`",
-                path.display()
+                 on one host; {}",
+                path.display(),
+                crate::LOST_STORE_HINT
             )),
-            Self::InUse { .. } => Some("use an empty directory".into()),
-            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
+            Self::IdMismatch { .. } => Some(crate::LOST_STORE_HINT.into()),
             Self::ConcurrentUpdate { .. } => Some("read it again".into()),
             _ => None,
         }
@@ -155,21 +160,24 @@ impl DirectoryStore {
     /// Fails as described at [`DirectoryStore`].
     pub fn init(directory: &Path) -> Result<ArbiterId, DirectoryError> {
         let id = random_bytes().map_err(|source| DirectoryError::Io { path: directory.into(), source })?;
-        Self::init_as(directory, ArbiterId(id))
-    }
-
-    /// Like [`DirectoryStore::init`], with the ID that a new store gets.
-    pub(crate) fn init_as(directory: &Path, id: ArbiterId) -> Result<ArbiterId, DirectoryError> {
-        use std::os::unix::fs::DirBuilderExt;
-        let io_error = |source| DirectoryError::Io { path: directory.into(), source };
-        std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory).map_err(io_error)?;
-        let store = Self::open_directory(directory, id)?;
-        match store.create_file(ID_FILE_NAME, &encode_marker(id)) {
+        let id = ArbiterId(id);
+        let store = Self::create(directory, id)?;
+        match store.create_file(ID_FILE_NAME, &encode_marker(&Marker::new(id))) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
             result => result?,
         }
         store.sync_directory()?;
-        store.read_store_id()
+        Ok(store.read_marker()?.id)
+    }
+
+    /// Opens `directory` as a location to which the store `id` can move, and creates it if it is missing.
+    ///
+    /// Fails with `Io` if the directory cannot be created or opened.
+    pub fn create(directory: &Path, id: ArbiterId) -> Result<Self, DirectoryError> {
+        use std::os::unix::fs::DirBuilderExt;
+        let io_error = |source| DirectoryError::Io { path: directory.into(), source };
+        std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory).map_err(io_error)?;
+        Self::open_directory(directory, id)
     }
 
     /// Opens a store that [`DirectoryStore::init`] has initialized.
@@ -177,26 +185,24 @@ impl DirectoryStore {
     /// Fails with `NotInitialized` if the directory has no ID file, or as described at [`DirectoryStore`].
     pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
         let store = Self::open_directory(directory, ArbiterId::default())?;
-        let id = store.read_store_id()?;
+        let id = store.read_marker()?.id;
         store.opened().id = id;
         Ok(store)
     }
 
-    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
-    pub fn adopt_id(&self, id: ArbiterId) -> Result<(), DirectoryError> {
-        if self.read_store_id()? != id {
-            let has_content = |name: &String| name.contains(".generation-") || name.contains('@');
-            if self.file_names("")?.iter().any(has_content) {
-                return Err(DirectoryError::InUse { path: self.path.clone() });
-            }
-            self.write_via_temp_file(ID_FILE_NAME, &encode_marker(id), |file, directory, temp_name| {
-                file.sync_all()?;
-                Ok(rustix::fs::renameat(directory, temp_name, directory, ID_FILE_NAME)?)
-            })?;
-            self.sync_directory()?;
-        }
-        self.opened().id = id;
-        Ok(())
+    /// Returns how long ago the ID file was created. A restore from a copy of the files creates it again.
+    ///
+    /// Fails with `Io` if the file cannot be examined.
+    pub fn uptime(&self) -> Result<Duration, DirectoryError> {
+        let path = self.id_file();
+        let flags = StatxFlags::BTIME | StatxFlags::CTIME;
+        let stat = rustix::fs::statx(&*self.directory(), ID_FILE_NAME, AtFlags::empty(), flags)
+            .map_err(|errno| DirectoryError::Io { path, source: errno.into() })?;
+        // Not every file system has the time of creation.
+        let has_birth_time = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::BTIME);
+        let time = if has_birth_time { stat.stx_btime } else { stat.stx_ctime };
+        let created = Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec);
+        Ok(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(created))
     }
 
     fn opened(&self) -> MutexGuard<'_, OpenDirectory> {
@@ -207,7 +213,7 @@ impl DirectoryStore {
         self.opened().fd.clone()
     }
 
-    fn open_directory(path: &Path, id: ArbiterId) -> Result<Self, DirectoryError> {
+    pub(crate) fn open_directory(path: &Path, id: ArbiterId) -> Result<Self, DirectoryError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, path, flags, Mode::empty())
             .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
@@ -219,11 +225,11 @@ impl DirectoryStore {
         })
     }
 
-    pub(crate) fn id_file(&self) -> PathBuf {
+    fn id_file(&self) -> PathBuf {
         self.path.join(ID_FILE_NAME)
     }
 
-    fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
+    fn read_marker(&self) -> Result<Marker, DirectoryError> {
         let path = self.id_file();
         match self.read_file(ID_FILE_NAME, MAX_FILE_BYTES) {
             Ok(bytes) => decode_marker(&bytes).map_err(|error| decode_error(path, error)),
@@ -234,23 +240,31 @@ impl DirectoryStore {
         }
     }
 
-    /// Follows a store that was restored or rebuilt at the same path. Fails if the store's ID has changed.
-    fn check_store_id(&self) -> Result<(), DirectoryError> {
+    /// Follows a store that was restored or replaced at the same path.
+    fn follow_path(&self) {
         let expected = self.id();
         if let Ok(at_path) = Self::open_directory(&self.path, expected) {
             // A file system that is mounted again may have another device number.
             let inode = |store: &Self| rustix::fs::fstat(&*store.directory()).map(|stat| stat.st_ino).ok();
-            if inode(&at_path) != inode(self) && at_path.read_store_id().is_ok_and(|id| id == expected) {
+            if inode(&at_path) != inode(self) && at_path.read_marker().is_ok_and(|marker| marker.id == expected) {
                 tracing::warn!(path = %self.path.display(), "the store's directory was replaced by a copy");
                 self.opened().fd = at_path.directory();
             }
         }
-        let found = self.read_store_id()?;
-        if found == expected {
-            return Ok(());
+    }
+
+    /// Fails if the store's ID has changed, or if the store is not active.
+    fn check_marker(&self) -> Result<(), DirectoryError> {
+        self.follow_path();
+        let expected = self.id();
+        let marker = self.read_marker()?;
+        if marker.id != expected {
+            return Err(DirectoryError::IdMismatch { path: self.path.clone(), found: marker.id, expected });
         }
-        let path = self.path.clone();
-        Err(DirectoryError::IdMismatch { path, found, expected })
+        if marker.state != MarkerState::Active {
+            return Err(DirectoryError::Inactive { path: self.path.clone(), marker });
+        }
+        Ok(())
     }
 
     /// Calls `visit` with the name and the inode number of each file whose name starts with `prefix`. Every daemon does this
@@ -373,10 +387,10 @@ impl DirectoryStore {
 
     /// Claims a generation with an atomic test-and-set. Blocks for as long as the storage does.
     ///
-    /// Fails with `NotInitialized` or `IdMismatch` if the store was emptied or replaced, or as described at
+    /// Fails with `NotInitialized`, `IdMismatch` or `Inactive` if the store was emptied, replaced or moved, or as described at
     /// [`DirectoryStore`]. The claim may have been recorded despite an error.
     pub fn record_claim(&self, requested: &Claim) -> Result<Decision, DirectoryError> {
-        self.check_store_id()?;
+        self.check_marker()?;
         let predecessor = match requested.generation.0.checked_sub(1) {
             Some(predecessor) => self.get_claim(&requested.vm, Generation(predecessor))?,
             None => None,
@@ -395,6 +409,7 @@ impl DirectoryStore {
             result => result?,
         }
         let decision = decide(&self.read_claim(&requested.vm, requested.generation)?, requested);
+        self.check_marker()?;
         match &decision {
             // Sync even if the file already existed: an earlier call by this holder may have failed before
             // its sync.
@@ -421,6 +436,7 @@ impl DirectoryStore {
 
     /// Deletes the claims of `vm` on the generations before `end`, oldest first, and returns their number.
     pub(crate) fn remove_claims(&self, vm: &str, end: Generation) -> Result<usize, DirectoryError> {
+        self.check_marker()?;
         let mut generations = Vec::from_iter(self.file_names(vm)?.iter().filter_map(|name| parse_generation(name, vm)));
         generations.retain(|generation| *generation < end);
         generations.sort_unstable();
@@ -470,15 +486,17 @@ impl Arbiter for DirectoryStore {
     }
 
     fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
+        self.check_marker()?;
         Self::newest(self, vm)
     }
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
+        self.check_marker()?;
         Self::get_claim(self, vm, generation)
     }
 
     fn probe(&mut self, vm: &str) -> Result<(), DirectoryError> {
-        self.check_store_id()?;
+        self.check_marker()?;
         let salt = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
         let name = format!("{TEMP_PREFIX}{vm}.probe-{:016x}", u64::from_le_bytes(salt));
         self.create_file(&name, b"probe\n")?;

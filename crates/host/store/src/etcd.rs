@@ -20,6 +20,7 @@
 
 mod gateway;
 mod kv;
+mod relocation;
 mod url;
 mod versions;
 
@@ -30,11 +31,12 @@ use crate::random::random_bytes;
 use gateway::{Gateway, Header, KeyValue, Reply, Txn, encode_bytes};
 use pollux_arbiter::kv::EntryError;
 use pollux_arbiter::{
-    Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
-    encode_marker, has_predecessor,
+    Arbiter, ArbiterId, Claim, ClaimError, Decision, Epoch, MAX_GENERATION, Marker, MarkerState, decide, decode,
+    decode_marker, encode, encode_marker, has_predecessor,
 };
 use pollux_types::{Generation, Hint};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// More than a jumbo frame, and less than TCP's initial window (RFC 6928), so that it needs one round trip.
 const PADDING_BYTES: usize = 10_000;
@@ -47,6 +49,8 @@ pub struct EtcdStore {
     url: EtcdUrl,
     gateway: Gateway,
     id: ArbiterId,
+    /// The epoch in the marker that was read last.
+    epoch: Epoch,
     /// The ID of the etcd cluster in which the store was last initialized.
     cluster_id: u64,
     kv: kv::ClientState,
@@ -73,9 +77,9 @@ pub enum EtcdError {
     /// The etcd cluster is not the one in which the store was initialized.
     #[error("store etcd:{0} was restored into a new etcd cluster and may have lost primary election records")]
     Restored(EtcdUrl),
-    /// A store that is to get another ID has content.
-    #[error("store etcd:{0} belongs to another cluster")]
-    InUse(EtcdUrl),
+    /// The store has moved away, or is still moving here.
+    #[error("store etcd:{url} {}", marker.state)]
+    Inactive { url: EtcdUrl, marker: Box<Marker> },
     /// A key has an invalid value.
     #[error("key {key} in etcd:{url} is damaged ({reason}); workloads cannot run until it is repaired")]
     Damaged { url: EtcdUrl, key: String, reason: ClaimError },
@@ -101,15 +105,11 @@ impl Hint for EtcdError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NotInitialized(url) => Some(format!(
-                "if it is new, run `pollux cluster store init etcd:{url}` once; if its content was lost, run \
-                 `pollux cluster rebuild`"
+                "if it is new, run `pollux cluster store init etcd:{url}` once; {}",
+                crate::LOST_STORE_HINT
             )),
-            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
-            Self::Restored(url) => Some(format!(
-                "stop every workload that uses it (`pollux cluster store show` lists the last known primaries), \
-                 then run `pollux cluster store init etcd:{url}`"
-            )),
-            Self::InUse(..) => Some("delete the keys under its prefix".into()),
+            Self::IdMismatch { .. } => Some(crate::LOST_STORE_HINT.into()),
+            Self::Restored(url) => Some(format!("run `pollux cluster store move --force etcd:{url}`")),
             Self::OtherVersion { .. } => Some("upgrade Pollux on this host".into()),
             Self::ConcurrentUpdate { .. } => Some("read it again".into()),
             _ => None,
@@ -154,8 +154,12 @@ fn unchanged_conditions(key: &str, read: Option<&KeyValue>) -> Vec<Value> {
     // Also compare the value, because a restored cluster may reuse a revision number.
     vec![
         json!({ "key": encode_bytes(key), "target": "MOD", "result": "EQUAL", "mod_revision": read.mod_revision.to_string() }),
-        json!({ "key": encode_bytes(key), "target": "VALUE", "result": "EQUAL", "value": encode_bytes(&read.value) }),
+        has_value(key, &read.value),
     ]
+}
+
+fn has_value(key: &str, value: &[u8]) -> Value {
+    json!({ "key": encode_bytes(key), "target": "VALUE", "result": "EQUAL", "value": encode_bytes(value) })
 }
 
 impl EtcdStore {
@@ -166,16 +170,12 @@ impl EtcdStore {
     ///
     /// Fails with `Random` if no ID can be generated, or as [`EtcdStore::open`] does. The call can be repeated.
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
-        Self::init_as(url, ArbiterId(random_bytes()?))
-    }
-
-    /// Like [`EtcdStore::init`], with the ID that a new store gets.
-    pub(crate) fn init_as(url: &EtcdUrl, id: ArbiterId) -> Result<ArbiterId, EtcdError> {
+        let id = ArbiterId(random_bytes()?);
         let store = Self::with_gateway(url, id)?;
         let id_key = store.key("arbiter");
         let cluster_key = store.key("cluster");
         let absent = unchanged_conditions(&id_key, None);
-        let reply = store.gateway.txn(&absent, &[put(&id_key, &encode_marker(id))], &[]);
+        let reply = store.gateway.txn(&absent, &[put(&id_key, &encode_marker(&Marker::new(id)))], &[]);
         let header = reply.map_err(|source| store.unreachable_error(source))?.response.header;
         let reply = store.gateway.txn(&[], &[put(&cluster_key, &header.cluster_id.to_be_bytes())], &[]);
         reply.map_err(|source| store.unreachable_error(source))?;
@@ -193,31 +193,24 @@ impl EtcdStore {
         let cluster_key = store.key("cluster");
         let reply = store.gateway.txn(&[], &[get(&id_key), get(&cluster_key)], &[]);
         let Txn { header, results, .. } = reply.map_err(|source| store.unreachable_error(source))?.response;
-        store.id = store.parse_store_id(results.first())?;
+        let marker = store.parse_marker(results.first())?;
+        store.id = marker.id;
+        store.epoch = marker.epoch;
         store.cluster_id = store.verify_cluster_id(header, results.get(1))?;
         Ok(store)
     }
 
-    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
-    pub fn adopt_id(mut self, id: ArbiterId) -> Result<(), EtcdError> {
-        if self.id == id {
-            return Ok(());
+    /// Returns whether a member has run for `duration`. A restore starts all of them again. If no member says when it has
+    /// started, they count as old.
+    pub(crate) fn has_run_for(&self, duration: Duration) -> bool {
+        let mut has_young_member = false;
+        for uptime in self.gateway.uptimes() {
+            if uptime >= duration {
+                return true;
+            }
+            has_young_member = true;
         }
-        let is_empty = |name| {
-            let prefix = self.key(name);
-            json!({
-                "key": encode_bytes(&prefix), "range_end": encode_bytes(range_end(&prefix)),
-                "target": "CREATE", "result": "EQUAL", "create_revision": "0",
-            })
-        };
-        let conditions = vec![is_empty("claims/"), is_empty("entries/")];
-        let write = put(&self.key("arbiter"), &encode_marker(id));
-        match self.transact(conditions, vec![write], Vec::new()) {
-            Ok(reply) if !reply.response.succeeded => Err(EtcdError::InUse(self.url)),
-            // Another member has applied the same request.
-            Err(EtcdError::IdMismatch { found, .. }) if found == id => Ok(()),
-            result => result.map(drop),
-        }
+        !has_young_member
     }
 
     /// Returns the responding cluster's ID if it matches the stored one.
@@ -244,9 +237,16 @@ impl EtcdStore {
         self.gateway.is_background = true;
     }
 
-    fn with_gateway(url: &EtcdUrl, id: ArbiterId) -> Result<Self, EtcdError> {
+    pub(crate) fn with_gateway(url: &EtcdUrl, id: ArbiterId) -> Result<Self, EtcdError> {
         let gateway = Gateway::new(url).map_err(|source| EtcdError::Unreachable { url: url.clone(), source })?;
-        Ok(Self { url: url.clone(), gateway, id, cluster_id: 0, kv: kv::ClientState::default() })
+        Ok(Self {
+            url: url.clone(),
+            gateway,
+            id,
+            epoch: Epoch::default(),
+            cluster_id: 0,
+            kv: kv::ClientState::default(),
+        })
     }
 
     fn unreachable_error(&self, source: GatewayError) -> EtcdError {
@@ -269,14 +269,13 @@ impl EtcdStore {
         format!("{}/{name}", self.url.prefix)
     }
 
-    fn parse_store_id(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
+    fn parse_marker(&self, found: Option<&Vec<KeyValue>>) -> Result<Marker, EtcdError> {
         let id_record = found.and_then(|found| found.first());
         let id_record = id_record.ok_or_else(|| EtcdError::NotInitialized(self.url.clone()))?;
         decode_marker(&id_record.value).map_err(|reason| self.unreadable_error(&self.key("arbiter"), reason))
     }
 
-    /// Runs `then` if `compare` holds and the store ID matches, and `otherwise` if `compare` fails. A store ID mismatch
-    /// is an error.
+    /// Runs `then` if `compare` holds, and `otherwise` if not. Fails if the store has another ID, or is not active.
     fn transact(
         &mut self,
         compare: Vec<Value>,
@@ -284,24 +283,34 @@ impl EtcdStore {
         otherwise: Vec<Value>,
     ) -> Result<Reply<Txn>, EtcdError> {
         let id_key = self.key("arbiter");
-        let mut conditions = compare;
-        conditions.push(json!({
-            "key": encode_bytes(&id_key), "target": "VALUE", "result": "EQUAL", "value": encode_bytes(encode_marker(self.id))
-        }));
         let otherwise: Vec<_> = [get(&id_key)].into_iter().chain(otherwise).collect();
-        let reply = self.gateway.txn(&conditions, &then, &otherwise);
-        let mut reply = reply.map_err(|source| self.unreachable_error(source))?;
-        self.check_cluster(reply.response.header)?;
-        if !reply.response.succeeded {
-            let found = self.parse_store_id(reply.response.results.first())?;
-            if found != self.id {
-                let url = self.url.clone();
-                let expected = self.id;
-                return Err(EtcdError::IdMismatch { url, found, expected });
+        let mut maybe_applied = false;
+        loop {
+            let active = Marker { epoch: self.epoch, ..Marker::new(self.id) };
+            let mut conditions = compare.clone();
+            conditions.push(has_value(&id_key, &encode_marker(&active)));
+            let reply = self.gateway.txn(&conditions, &then, &otherwise);
+            let mut reply = reply.map_err(|source| self.unreachable_error(source))?;
+            self.check_cluster(reply.response.header)?;
+            reply.maybe_applied |= maybe_applied;
+            if reply.response.succeeded {
+                return Ok(reply);
             }
-            reply.response.results.remove(0);
+            let marker = self.parse_marker(reply.response.results.first())?;
+            if marker.id != self.id {
+                return Err(EtcdError::IdMismatch { url: self.url.clone(), found: marker.id, expected: self.id });
+            }
+            if marker.state != MarkerState::Active {
+                return Err(EtcdError::Inactive { url: self.url.clone(), marker: Box::new(marker) });
+            }
+            if marker == active {
+                reply.response.results.remove(0);
+                return Ok(reply);
+            }
+            // The store has come back to this location, or was restored.
+            self.epoch = marker.epoch;
+            maybe_applied = reply.maybe_applied;
         }
-        Ok(reply)
     }
 
     /// Runs `operations` atomically and returns their results.

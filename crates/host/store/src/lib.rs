@@ -1,5 +1,6 @@
 //! Back ends of the store, the storage that all hosts share: a directory, a witness (tie-breaker service), etcd, or the
-//! API server of Kubernetes. A [`StoreUrl`] selects the back end.
+//! API server of Kubernetes. A [`StoreUrl`] selects the back end. The *built-in* store is a directory on one host, which
+//! that host's daemon serves as a witness. [`ClusterStore`] follows a store when it moves.
 //!
 //! A store has two interfaces: `pollux_arbiter::Arbiter` elects the primary, and `kv::KvStore` holds key-value entries.
 //! To add a back end, implement both in a new module, run both conformance suites on it, and add a variant to
@@ -13,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 mod any;
+mod cluster_store;
 pub mod directory;
 pub mod etcd;
 pub mod kubernetes;
@@ -24,6 +26,7 @@ mod test_relay;
 pub mod witness;
 
 pub use any::{AnyStore, StoreError};
+pub use cluster_store::{ClusterStore, LOCATION_FILE};
 pub use directory::DirectoryStore;
 pub use etcd::EtcdStore;
 pub use kubernetes::KubernetesStore;
@@ -33,12 +36,18 @@ use etcd::EtcdUrl;
 use kubernetes::KubernetesUrl;
 use pollux_arbiter::ArbiterId;
 use pollux_trust::Policy;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
+/// The directory of the built-in store in a host's state directory, and its name at the daemon's port.
+pub const BUILT_IN_NAME: &str = "store";
+
+const LOST_STORE_HINT: &str = "if the store is lost for good, run `pollux cluster store move --force`";
+const HOST_PREFIX: &str = "host:";
 const WITNESS_PREFIX: &str = "witness:";
 const ETCD_PREFIX: &str = "etcd:";
 const KUBERNETES_PREFIX: &str = "kubernetes:";
@@ -49,11 +58,13 @@ fn number_from_string<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Resu
 }
 
 /// The location of a store, as given to `--store`.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub enum StoreUrl {
     /// A directory on storage that all hosts share.
     Directory(PathBuf),
+    /// The built-in store of the host `name`, whose daemon listens at `address`: `host:NAME@IP:PORT`.
+    Host { name: String, address: SocketAddr },
     /// A witness at `HOST:PORT`.
     Witness(String),
     /// An etcd cluster.
@@ -84,6 +95,15 @@ impl FromStr for StoreUrl {
         if let Some(url) = text.strip_prefix(KUBERNETES_PREFIX) {
             return url.parse().map(Self::Kubernetes).map_err(|error| parse_error(format!(" ({error})")));
         }
+        if text.contains('\n') {
+            return Err(parse_error(" (it has a line break)".into()));
+        }
+        if let Some(host) = text.strip_prefix(HOST_PREFIX) {
+            let (name, address) = host.split_once('@').ok_or_else(|| parse_error(String::new()))?;
+            pollux_arbiter::validate_name(name).map_err(|error| parse_error(format!(" ({error})")))?;
+            let address = address.parse().map_err(|error| parse_error(format!(" ({error})")))?;
+            return Ok(Self::Host { name: name.into(), address });
+        }
         if let Some(address) = text.strip_prefix(WITNESS_PREFIX) {
             let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
             return match port.map(|(_, port)| port.parse::<u16>()) {
@@ -103,10 +123,17 @@ impl TryFrom<String> for StoreUrl {
     }
 }
 
+impl From<StoreUrl> for String {
+    fn from(url: StoreUrl) -> Self {
+        url.to_string()
+    }
+}
+
 impl fmt::Display for StoreUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Directory(path) => path.display().fmt(f),
+            Self::Host { name, address } => write!(f, "{HOST_PREFIX}{name}@{address}"),
             Self::Witness(address) => write!(f, "{WITNESS_PREFIX}{address}"),
             Self::Etcd(url) => write!(f, "{ETCD_PREFIX}{url}"),
             Self::Kubernetes(url) => write!(f, "{KUBERNETES_PREFIX}{url}"),
@@ -124,7 +151,7 @@ impl StoreUrl {
     fn map_paths(self, map: impl Fn(&Path) -> PathBuf) -> Self {
         match self {
             Self::Directory(path) => Self::Directory(map(&path)),
-            Self::Witness(address) => Self::Witness(address),
+            Self::Host { .. } | Self::Witness(_) => self,
             Self::Etcd(url) => Self::Etcd(url.map_files(map)),
             Self::Kubernetes(url) => Self::Kubernetes(KubernetesUrl { credentials: map(&url.credentials), ..url }),
         }
@@ -137,26 +164,19 @@ impl StoreUrl {
     pub fn init(&self, policy: &Policy) -> Result<ArbiterId, StoreError> {
         match self {
             Self::Directory(path) => Ok(DirectoryStore::init(path)?),
-            Self::Witness(_) | Self::Kubernetes(_) => Ok(pollux_arbiter::Arbiter::id(&self.open(policy)?)),
+            Self::Host { .. } | Self::Witness(_) | Self::Kubernetes(_) => {
+                Ok(pollux_arbiter::Arbiter::id(&self.open(policy)?))
+            }
             Self::Etcd(url) => Ok(EtcdStore::init(url)?),
         }
     }
 
-    /// Makes a new or empty store the successor of the lost store `id`, so that the replicas which still run accept it.
-    /// Fails if the store has the content of another cluster.
-    pub fn rebuild(&self, policy: &Policy, id: ArbiterId) -> Result<(), StoreError> {
+    /// Returns the host whose built-in store this is.
+    #[must_use]
+    pub fn host(&self) -> Option<&str> {
         match self {
-            Self::Directory(path) => {
-                DirectoryStore::init_as(path, id)?;
-                Ok(DirectoryStore::open(path)?.adopt_id(id)?)
-            }
-            Self::Witness(address) => Ok(WitnessClient::open(address, Arc::new(policy.clone()))?.adopt_id(id)?),
-            Self::Etcd(url) => {
-                EtcdStore::init_as(url, id)?;
-                Ok(EtcdStore::open(url)?.adopt_id(id)?)
-            }
-            // Its ID follows from its name, which has not changed.
-            Self::Kubernetes(_) => Ok(()),
+            Self::Host { name, .. } => Some(name),
+            _ => None,
         }
     }
 
@@ -167,6 +187,7 @@ impl StoreUrl {
     pub fn open(&self, policy: &Policy) -> Result<AnyStore, StoreError> {
         match self {
             Self::Directory(path) => Ok(AnyStore::Directory(DirectoryStore::open(path)?)),
+            Self::Host { address, .. } => Self::Witness(format!("{address}/{BUILT_IN_NAME}")).open(policy),
             Self::Witness(address) => Ok(AnyStore::Witness(WitnessClient::open(address, Arc::new(policy.clone()))?)),
             Self::Etcd(url) => Ok(AnyStore::Etcd(Box::new(EtcdStore::open(url)?))),
             Self::Kubernetes(url) => Ok(AnyStore::Kubernetes(KubernetesStore::open(url)?)),
@@ -182,6 +203,7 @@ mod tests {
     fn store_url_round_trips() {
         let kind = |text: &str| match text.parse::<StoreUrl>().expect("parse the store URL") {
             StoreUrl::Directory(_) => "directory",
+            StoreUrl::Host { .. } => "host",
             StoreUrl::Witness(_) => "witness",
             StoreUrl::Etcd(_) => "etcd",
             StoreUrl::Kubernetes(_) => "kubernetes",
@@ -193,6 +215,7 @@ mod tests {
             ("./witness:x", "directory"),
             ("witness:10.0.0.3:7777", "witness"),
             ("witness:[::1]:7777", "witness"),
+            ("host:m1@10.0.0.1:7877", "host"),
             ("etcd:a:2379,b:2379/pollux", "etcd"),
             ("etcd:a:2379/pollux?ca=/etc/ca.pem", "etcd"),
             ("kubernetes:10.96.0.1:443/app/redis?credentials=/a&owner=0-1", "kubernetes"),
@@ -202,6 +225,9 @@ mod tests {
         }
         for text in [
             "",
+            "a\nb",
+            "host:m1",
+            "host:../a@10.0.0.1:7877",
             "witness:",
             "witness:host",
             "witness::7",

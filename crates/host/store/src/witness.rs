@@ -5,11 +5,12 @@
 //! third replica: it runs no workload and receives no input. A replica contacts it only to continue without its peer,
 //! so a healthy pair keeps running without the witness.
 //!
+//! A host's daemon serves the same protocol for the built-in store.
+//!
 //! The election rules are in `pollux_arbiter`, and the storage is [`crate::directory`].
 
 mod auth;
 mod client;
-mod grace;
 mod message;
 mod server;
 

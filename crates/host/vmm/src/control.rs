@@ -156,6 +156,7 @@ impl RequestHandler {
                 )
             }
             ReplicaRequest::RestoreClaim { generation, placeholder } => self.restore_claim(generation, &placeholder),
+            ReplicaRequest::SetAddress { address } => self.set_address(address),
             ReplicaRequest::CancelJoin => {
                 self.join.cancelled.store(true, Ordering::Release);
                 Ok(())
@@ -383,6 +384,17 @@ impl RequestHandler {
         result.map_err(|cause| self.error(ErrorCode::StoreUnavailable, verb, &cause))
     }
 
+    /// A backup keeps its address, because its primary knows it by that.
+    fn set_address(&self, address: String) -> Result<(), Error> {
+        let mut status = self.status.lock();
+        if !matches!(status.role, Role::Unprotected | Role::Primary) || status.listen.is_none() {
+            drop(status);
+            return Err(self.error(ErrorCode::WrongState, "change the address of", "it is not the primary"));
+        }
+        status.listen = Some(address);
+        Ok(())
+    }
+
     fn add_backup(&self, address: String, has_boot_files: bool) -> Result<(), Error> {
         if !self.has_store {
             return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
@@ -590,7 +602,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = pollux_store::StoreUrl::Directory(directory.path().into());
         store.init(&Default::default()).unwrap();
-        let election = ElectionState::find(&store, &Default::default(), "vm", "a".into()).unwrap();
+        let store = pollux_store::ClusterStore::open(&store, &Default::default(), None).unwrap();
+        let election = ElectionState::find(store, "vm", "a".into()).unwrap();
         let probe =
             StoreProbe::spawn(election.arbiter.clone(), election.claimant(), || (Role::Starting, Generation(0)));
         control.join.set_probe(probe.unwrap());

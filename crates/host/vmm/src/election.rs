@@ -2,4 +2,5 @@
 
 pub(crate) mod arbiter;
 pub(crate) mod claim;
+mod grace;
 pub(crate) mod probe;

@@ -3,7 +3,7 @@
 use pollux_api::LabelId;
 use pollux_io::clock;
 use pollux_io::net::TapConfig;
-use pollux_store::StoreUrl;
+use pollux_store::{ClusterStore, StoreError, StoreUrl};
 use pollux_trust::Policy;
 use pollux_types::CpuFeatures;
 use std::path::PathBuf;
@@ -50,6 +50,11 @@ impl HostSettings {
             floating: None,
             common_cpu: None,
         }
+    }
+
+    /// Opens the store, if there is one. It may have moved since the daemon has named it.
+    pub(crate) fn open_store(&self) -> Result<Option<ClusterStore>, StoreError> {
+        self.store.as_ref().map(|url| ClusterStore::open(url, &self.policy, self.host_dir.as_deref())).transpose()
     }
 
     /// Returns a name for primary elections that no other process on any host has: `ID-PID-NANOSECONDS`.

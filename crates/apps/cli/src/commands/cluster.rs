@@ -8,7 +8,7 @@ use crate::output;
 use crate::output::or_dash;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job};
+use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job, StoreMoveRequest};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
 use pollux_trust::{Invitation, Policy, Role, Token};
@@ -25,9 +25,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub enum ClusterCommand {
     /// Create a cluster with this host in it, and start the daemon
     Init {
-        /// The store: a directory that all hosts mount, etcd:HOST:PORT,... or the token of a witness
-        #[arg(long, value_name = "URL")]
-        store: String,
+        /// The store: a directory that all hosts mount, etcd:HOST:PORT,... or the token of a witness [default: built in, on this host]
+        #[arg(long, value_name = "URL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        store: Option<String>,
         /// This host's name in the cluster [default: the host name]
         #[arg(long)]
         name: Option<String>,
@@ -41,6 +41,9 @@ pub enum ClusterCommand {
     Token {
         /// The new host's name in the cluster [default: its host name]
         name: Option<String>,
+        /// In a cluster that `run -d` or `compose up` has created: where this host listens for others from now on [default: its first address, port 7877]
+        #[arg(long, value_name = "IP:PORT")]
+        address: Option<SocketAddr>,
     },
     /// Join a cluster with this host, and start the daemon
     Join {
@@ -50,7 +53,11 @@ pub enum ClusterCommand {
         host: HostArgs,
     },
     /// Remove this host, which must have no workloads, from its cluster
-    Leave,
+    Leave {
+        /// Leave even without the store, as after `cluster remove` of this host; its disks stay
+        #[arg(long)]
+        force: bool,
+    },
     /// Change or show this host's settings
     ///
     /// A change restarts the daemon, and the workloads keep running. `pollux serve daemon --address` changes the address.
@@ -76,15 +83,9 @@ pub enum ClusterCommand {
     },
     /// List the copies of a workload's disks and what each lacks, or continue from one
     Recover(recover::RecoverArgs),
-    /// Rebuild a store that is lost for good from what the hosts know; running workloads keep running
-    Rebuild {
-        /// Confirm without a question that no host can still reach the old store
-        #[arg(short, long)]
-        yes: bool,
-    },
     /// Show and change this host's key, known peers and tokens
     Trust(trust::TrustCommand),
-    /// Initialise a store, and show or release the claims in it
+    /// Move or initialise a store, and show or release the claims in it
     #[command(subcommand)]
     Store(store::StoreCommand),
 }
@@ -118,9 +119,8 @@ impl ClusterCommand {
             Self::Init { .. }
                 | Self::Token { .. }
                 | Self::Join { .. }
-                | Self::Leave
+                | Self::Leave { .. }
                 | Self::Set(_)
-                | Self::Rebuild { .. }
                 | Self::Trust(_)
                 | Self::Store(_)
         )
@@ -130,18 +130,23 @@ impl ClusterCommand {
 pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
     match command {
         ClusterCommand::Init { store, name, subnet, host } => {
+            let store = store.unwrap_or_default();
             let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.new_config(global)? };
             let config =
                 daemon::as_owner(global, |global| daemon::create_cluster(&global.host_state_dir(), config, subnet))?;
             host.start_daemon_and_report(&config, global)
         }
-        ClusterCommand::Token { name } => daemon::as_owner(global, |global| token(name, global)),
+        ClusterCommand::Token { name, address } => {
+            name.as_deref().map(check_host_name).transpose()?;
+            listen_for_hosts(address, global)?;
+            daemon::as_owner(global, |global| token(name, global))
+        }
         ClusterCommand::Join { token, host } => {
             let token = token.parse()?;
             let config = host.new_config(global)?;
             host.start_daemon_and_report(&daemon::as_owner(global, |global| join(&token, config, global))?, global)
         }
-        ClusterCommand::Leave => daemon::as_owner(global, leave),
+        ClusterCommand::Leave { force } => daemon::as_owner(global, |global| leave(force, global)),
         ClusterCommand::Set(args) => super::host_settings::run(&args, global),
         ClusterCommand::Hosts => hosts(&global.daemon()?.hosts()?, global),
         ClusterCommand::Drain(args) => drain::run(args, global),
@@ -152,7 +157,6 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
         ClusterCommand::Jobs => jobs(&global.daemon()?.jobs()?, global),
         ClusterCommand::Cancel { id } => jobs(&[global.daemon()?.cancel_job(id)?], global),
         ClusterCommand::Recover(args) => recover::run(&args, global),
-        ClusterCommand::Rebuild { yes } => rebuild(yes, global),
         ClusterCommand::Trust(command) if command.uses_host_dir(global) => {
             daemon::as_owner(global, |global| trust::run(&command, global))
         }
@@ -161,11 +165,19 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
     }
 }
 
-fn leave(global: &GlobalArgs) -> Result<()> {
+fn leave(is_forced: bool, global: &GlobalArgs) -> Result<()> {
     let dir = global.host_state_dir();
     let host = global.require_config()?.name;
     // Another host may have removed this one already.
     match global.client().daemon().remove_host(&host, false) {
+        Err(error) if error.code == ErrorCode::StoreUnavailable && is_forced => {
+            if !global.client().local_replicas()?.is_empty() {
+                let error = Error::new(ErrorCode::WrongState, "cannot leave the cluster: replicas run on this host");
+                return Err(error
+                    .hint("end them with `pollux serve daemon --shutdown`, and start the daemon again")
+                    .into());
+            }
+        }
         Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
         _ => {}
     }
@@ -176,21 +188,8 @@ fn leave(global: &GlobalArgs) -> Result<()> {
     dir.trust().rotate()?;
     dir.trust().set_cluster(None)?;
     dir.set_config(None)?;
+    dir.forget_store()?;
     global.print_message(format_args!("{host} has left the cluster"))
-}
-
-fn rebuild(is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
-    let config = global.require_config()?;
-    if !is_confirmed {
-        let loss = "events and API tokens are lost; if a host can still reach the old store, a workload may run twice";
-        output::confirm(&format!("rebuild the store {}", config.store), loss)?;
-    }
-    daemon::as_owner(global, |global| daemon::rebuild_store(&global.host_state_dir(), &config))?;
-    daemon::start(global)?;
-    global.print_message(format_args!(
-        "the hosts are writing their records to {}; start the daemons that have exited, and watch `pollux ls`",
-        config.store
-    ))
 }
 
 fn jobs(jobs: &[Job], global: &GlobalArgs) -> Result<()> {
@@ -210,18 +209,10 @@ impl HostArgs {
                 "cannot set up this host: it is in a cluster as {name} ({})",
                 global.host_state_dir().path().display()
             );
-            return Err(Error::new(ErrorCode::AlreadyExists, message).hint("run `pollux cluster leave` first").into());
+            let hint = "`pollux cluster token` adds a host to that cluster; otherwise run `pollux cluster leave` first";
+            return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint).into());
         }
-        let address = match self.address {
-            Some(address) => address.to_string(),
-            None => {
-                let addresses = Policy::reachable_addresses(([0, 0, 0, 0], DEFAULT_PORT).into())
-                    .context("cannot list this host's addresses")?;
-                addresses.into_iter().next().ok_or_else(|| {
-                    invalid_argument("this host has only loopback addresses", "choose one with --address")
-                })?
-            }
-        };
+        let address = self.address.map_or_else(default_address, Ok)?.to_string();
         // A host whose daemon cannot listen must not become a member.
         if !self.no_start
             && let Err(error) = std::net::TcpListener::bind(&address)
@@ -256,18 +247,41 @@ impl HostArgs {
     }
 }
 
+/// Returns this host's first address, with the default port.
+fn default_address() -> Result<SocketAddr> {
+    let addresses = Policy::reachable_addresses(([0, 0, 0, 0], DEFAULT_PORT).into())
+        .context("cannot list this host's addresses")?;
+    let first = addresses.first();
+    let first =
+        first.ok_or_else(|| invalid_argument("this host has only loopback addresses", "choose one with --address"))?;
+    Ok(first.parse()?)
+}
+
+/// Gives a cluster that no other host can reach an address. Its workloads and their connections continue.
+fn listen_for_hosts(address: Option<SocketAddr>, global: &GlobalArgs) -> Result<()> {
+    let config = global.require_config()?;
+    if config.address != daemon::PRIVATE_ADDRESS {
+        if address.is_some_and(|address| address.to_string() != config.address) {
+            let message = format!("cannot use --address: this host listens at {} already", config.address);
+            return Err(invalid_argument(message, "`pollux serve daemon --address` changes that").into());
+        }
+        return Ok(());
+    }
+    let address = address.map_or_else(default_address, Ok)?;
+    if global.client().daemon().is_listening() {
+        daemon::stop(global)?;
+    }
+    let changed = daemon::as_owner(global, |global| daemon::change_address(address, global));
+    daemon::start(global)?;
+    changed?;
+    // The store's URL has the host's address.
+    global.client().daemon().move_store(&StoreMoveRequest::default())?;
+    tracing::info!("{} now listens for other hosts at {address}", config.name);
+    Ok(())
+}
+
 fn token(name: Option<String>, global: &GlobalArgs) -> Result<()> {
     let config = global.require_config()?;
-    if config.address == daemon::PRIVATE_ADDRESS {
-        let error = Error::new(
-            ErrorCode::Unsupported,
-            "cannot add a host: `pollux run -d` has created this cluster for one host",
-        );
-        return Err(error
-            .hint("stop the workloads, copy their disks out of vms/ in the state directory, and `pollux rm` them; then run `pollux cluster leave`, and `pollux cluster init` with a shared store")
-            .into());
-    }
-    name.as_deref().map(check_host_name).transpose()?;
     let addresses = vec![config.address];
     let valid = Invitation::DEFAULT_VALIDITY;
     let token = global.host_state_dir().trust().invite(&Invitation {
@@ -284,13 +298,15 @@ fn join(token: &Token, config: Config, global: &GlobalArgs) -> Result<Config> {
     let dir = global.host_state_dir();
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
-    let membership = pollux_daemon::fetch_membership(&dir, &peer.addresses)
+    let (name, location) = pollux_daemon::fetch_membership(&dir, &peer.addresses)
         .with_context(|| format!("cannot get the cluster's configuration from {}", peer.name))?;
     let hint = "choose one with `pollux cluster token NAME`";
-    check_host_name(&membership.name.0)
+    check_host_name(&name.0)
         .map_err(|error| Error::from_chain(&error).context("cannot use this host's name").hint(hint))?;
-    dir.trust().set_name(&membership.name.0)?;
-    let mut config = Config { name: membership.name, store: membership.store, ..config };
+    dir.trust().set_name(&name.0)?;
+    let mut config = Config { name, store: location.url.clone(), ..config };
+    dir.forget_store()?;
+    dir.store(&config)?.set_location(&location)?;
     daemon::register(&dir, &mut config, None).map(|()| config)
 }
 

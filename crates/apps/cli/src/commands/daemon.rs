@@ -6,10 +6,9 @@ use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{Error, ErrorCode, HostName, paths};
-use pollux_arbiter::{Arbiter, ArbiterId};
 use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway, stop_gateway};
 use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
-use pollux_store::{AnyStore, StoreUrl};
+use pollux_store::{BUILT_IN_NAME, DirectoryStore, StoreUrl};
 use pollux_vmm::ErrorExt;
 use rustix::process::{Gid, Uid};
 use std::fs::File;
@@ -24,7 +23,7 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a shutdown asks the daemon for its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The address of the cluster that `pollux run -d` creates. No other host can reach it.
+/// The address of the cluster that `pollux run -d` creates, until it gets a token for another host.
 pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
 
 /// The unit that the package installs.
@@ -58,37 +57,20 @@ pub fn as_owner<T: Send>(global: &GlobalArgs, work: impl FnOnce(&GlobalArgs) -> 
     std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
+/// Whether systemd runs, and the package has installed `unit`.
+pub fn is_unit_installed(unit: &str) -> bool {
+    let is_installed =
+        || Command::new("systemctl").args(["cat", unit]).output().is_ok_and(|output| output.status.success());
+    Path::new("/run/systemd/system").exists() && is_installed()
+}
+
 /// Whether systemd runs the daemon of `dir`.
 fn has_unit(dir: &HostDir) -> bool {
-    let is_installed =
-        || Command::new("systemctl").args(["cat", UNIT]).output().is_ok_and(|output| output.status.success());
-    dir.path() == Path::new(paths::SYSTEM_HOST_DIR) && Path::new("/run/systemd/system").exists() && is_installed()
+    dir.path() == Path::new(paths::SYSTEM_HOST_DIR) && is_unit_installed(UNIT)
 }
 
-/// Opens the cluster's store. Fails if another one has taken its place.
-pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
-    let store = config.store.parse::<StoreUrl>()?.open(&dir.auth_policy())?;
-    let found = store.id().to_string();
-    if let Some(expected) = dir.trust().cluster()?.filter(|expected| *expected != found) {
-        let message = format!("cannot use the store {}: its ID is {found}, expected {expected}", config.store);
-        let hint = "check that it is the right one; if the old store is lost, run `pollux cluster rebuild`";
-        return Err(Error::new(ErrorCode::StoreUnavailable, message).hint(hint).into());
-    }
-    Ok(store)
-}
-
-/// Makes the empty store at the cluster's URL the successor of the lost one. The daemons then write back what they know.
-pub fn rebuild_store(dir: &HostDir, config: &Config) -> Result<()> {
-    let id = dir.trust().cluster()?.as_deref().and_then(ArbiterId::from_hex);
-    let Some(id) = id else {
-        let error = Error::new(ErrorCode::Failed, "cannot rebuild the store: this host does not know its ID");
-        return Err(error.hint("run this on another host").into());
-    };
-    config.store.parse::<StoreUrl>()?.rebuild(&dir.auth_policy(), id).context("cannot rebuild the store")
-}
-
-/// Creates a cluster with this host in it. `config.store` is the URL of the shared store, or the join token of a
-/// witness (tie-breaker server). `config.name` may be empty.
+/// Creates a cluster with this host in it. `config.store` is the URL of the shared store, the join token of a witness
+/// (tie-breaker server), or empty for the built-in store. `config.name` may be empty.
 pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>) -> Result<Config> {
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let trust = dir.trust();
@@ -100,16 +82,23 @@ pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>)
     check_host_name(&config.name.0)
         .map_err(|error| Error::from_chain(&error).context("cannot use this host's name").hint(hint))?;
     trust.set_name(&config.name.0)?;
-    let store = tokens::resolve_store(&config.store, &policy)?;
-    trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
-    pollux_daemon::create_record_key(dir, &config.name, store.open(&policy)?)?;
+    let (store, id) = if config.store.is_empty() {
+        let store = StoreUrl::Host { name: config.name.0.clone(), address: config.address.parse()? };
+        (store, DirectoryStore::init(&dir.path().join(BUILT_IN_NAME))?)
+    } else {
+        let store = tokens::resolve_store(&config.store, &policy)?;
+        let id = store.init(&policy)?;
+        (store, id)
+    };
+    trust.set_cluster(Some(&id.to_string()))?;
     config.store = store.absolute().to_string();
+    pollux_daemon::create_record_key(dir, &config.name, dir.store(&config)?)?;
     register(dir, &mut config, subnet).map(|()| config)
 }
 
 /// Records the membership in the store, and then on this host.
 pub fn register(dir: &HostDir, config: &mut Config, subnet: Option<Subnet>) -> Result<()> {
-    let mut store = Authenticated::new(open_store(dir, config)?, dir.record_key()?);
+    let mut store = Authenticated::new(dir.store(config)?, dir.record_key()?);
     config.network.gateway = Some(allocate_gateway(&mut store, &config.name, subnet)?);
     pollux_daemon::register_host(config, &dir.trust().key()?.to_string(), store)?;
     Ok(dir.set_config(Some(config))?)
@@ -122,12 +111,12 @@ pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
     }
     if global.find_config()?.is_none() {
         let dir = global.host_state_dir();
-        let store = dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
-        let name = HostName("local".into());
+        let host_name = dir.trust().name();
+        let name = HostName(if check_host_name(&host_name).is_ok() { host_name } else { "local".into() });
         let config = Config {
             name,
             address: PRIVATE_ADDRESS.into(),
-            store,
+            store: String::new(),
             rack: None,
             memory_bytes: None,
             disk_probe_interval_ms: None,
@@ -231,9 +220,6 @@ pub fn change_address(address: SocketAddr, global: &GlobalArgs) -> Result<()> {
     }
     let refusal =
         |cause: &str, hint| invalid_argument(format!("cannot change the address to {address}: {cause}"), hint);
-    if config.address == PRIVATE_ADDRESS {
-        return Err(refusal("`pollux run -d` has created this cluster for one host", "omit --address").into());
-    }
     if global.client().daemon().is_listening() {
         return Err(refusal("the daemon is running", "stop it first, with `pollux serve daemon --stop`").into());
     }
@@ -243,10 +229,11 @@ pub fn change_address(address: SocketAddr, global: &GlobalArgs) -> Result<()> {
     }
     TcpListener::bind(address).map_err(|error| refusal(&error.to_string(), hint))?;
     let is_same_ip = config.address.parse::<SocketAddr>().is_ok_and(|old| old.ip() == address.ip());
+    let has_links = config.address != PRIVATE_ADDRESS;
     config.address = address.to_string();
     dir.set_config(Some(&config))?;
-    if !is_same_ip {
-        // It listens on the old address. The daemon starts a new one.
+    if has_links && !is_same_ip {
+        // Its links have the old address. The daemon starts a new one.
         kill_gateway(&dir);
     }
     Ok(())
@@ -277,7 +264,7 @@ pub fn serve(global: &GlobalArgs) -> Result<()> {
     ensure!(service_user(&dir).is_none(), error);
     // Without its key, the host would count as up, and no other could connect to it.
     dir.trust().key().context("cannot start the daemon")?;
-    let store = open_store(&dir, &config)?;
+    let store = dir.store(&config)?;
     let listener = TcpListener::bind(&config.address).map_err(|error| {
         let error = Error::from_chain(&error).context(format!("cannot listen on {}", config.address));
         error.hint("check whether this host's daemon is already running")

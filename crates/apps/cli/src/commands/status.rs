@@ -8,8 +8,8 @@ use anyhow::Result;
 use clap::Args;
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, RolloutState, Run, State, UnsupportedSyscall,
-    WorkloadClient, WorkloadInfo,
+    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Role, RolloutState, Run, State, StoreFault,
+    UnsupportedSyscall, WorkloadClient, WorkloadInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -186,6 +186,25 @@ fn describe(WorkloadDetail { info, replica, unsupported, closed_ports }: &Worklo
     lines
 }
 
+/// Explains why the replicas cannot use the store. It needs no daemon.
+fn warn_of_store(replicas: &[LocalReplica], global: &GlobalArgs) -> Result<()> {
+    let lacks_store = |status: &ReplicaStatus| {
+        status.role == Role::Claiming || matches!(status.store_fault, Some(StoreFault::Unusable(_)))
+    };
+    let Some(waiting) = replicas.iter().find(|local| local.replica.as_ref().is_some_and(lacks_store)) else {
+        return Ok(());
+    };
+    if global.json {
+        return Ok(());
+    }
+    let Some(config) = global.find_config()? else { return Ok(()) };
+    let url = global.host_state_dir().store(&config)?.url();
+    let hint = pollux_api::store_hint(url.host());
+    println!("{} waits for the store, or cannot reach it", waiting.instance);
+    println!("{}", crate::errors::hint_line(&hint));
+    Ok(())
+}
+
 /// Says why this host has no replica to show, and what to do next.
 fn describe_idle_host(global: &GlobalArgs) -> String {
     let hint = |text: &str| crate::errors::hint_line(&global.complete_hint(text.into()));
@@ -226,5 +245,6 @@ fn show_host(global: &GlobalArgs) -> Result<()> {
             cell(|status| format_ms(status.log.lag_ns)),
             cell(|status| status.outputs.held.to_string()),
         ]
-    })
+    })?;
+    warn_of_store(&replicas, global)
 }

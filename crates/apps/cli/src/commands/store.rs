@@ -1,18 +1,32 @@
-//! `pollux cluster store`: initialises the shared store, and shows or releases *claims*. A claim is the record that
+//! `pollux cluster store`: moves or initialises the shared store, and shows or releases *claims*. A claim is the record that
 //! makes a replica, its *holder*, the primary for one generation (failover number) of a workload.
 
+use super::daemon;
 use crate::global::GlobalArgs;
+use crate::{output, tokens};
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use pollux_api::{Error, ErrorCode};
+use pollux_api::{Error, ErrorCode, StoreInfo, StoreMoveRequest};
 use pollux_arbiter::{Arbiter, Claim, Decision};
-use pollux_store::{AnyStore, StoreUrl};
+use pollux_store::{ClusterStore, StoreUrl};
 use pollux_trust::Policy;
 use serde_json::json;
 
 #[derive(Subcommand, Debug)]
 pub enum StoreCommand {
-    /// Initialise a store; `pollux cluster init` does this too, and a witness needs it for its directory
+    /// Move the store while the workloads run, or with --force continue without a store that is off or lost
+    Move {
+        /// A host of the cluster, the token of a witness, a directory that all hosts mount (with a slash), or etcd:HOST:PORT,... [default: this host]
+        #[arg(value_name = "TARGET")]
+        to: Option<String>,
+        /// Continue without the old store if it fails, and without the hosts that do not respond. They MUST be off
+        #[arg(long)]
+        force: bool,
+        /// Confirm that without a question
+        #[arg(short, long, requires = "force")]
+        yes: bool,
+    },
+    /// Initialise a store; `pollux cluster init`, `cluster store move` and `serve witness` do this themselves
     Init {
         /// A directory, which is created if needed, or etcd:HOST:PORT,...
         #[arg(value_name = "URL")]
@@ -40,16 +54,17 @@ pub struct ClaimArgs {
 }
 
 impl ClaimArgs {
-    fn open(&self, global: &GlobalArgs) -> Result<AnyStore> {
+    fn open(&self, global: &GlobalArgs) -> Result<ClusterStore> {
         match &self.store {
-            Some(store) => Ok(store.open(&Policy::from_environment())?),
-            None => super::daemon::open_store(&global.host_state_dir(), &global.require_config()?),
+            Some(store) => Ok(ClusterStore::open(store, &Policy::from_environment(), None)?),
+            None => Ok(global.host_state_dir().store(&global.require_config()?)?),
         }
     }
 }
 
 pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
     match command {
+        StoreCommand::Move { to, force, yes } => move_store(to.as_deref(), force, yes, global),
         StoreCommand::Init { store } => {
             let id = store.init(&Policy::from_environment())?.to_string();
             global.print(&json!({ "store": store.to_string(), "arbiter": id }), format_args!("{store}: store ID {id}"))
@@ -81,9 +96,68 @@ pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
     }
 }
 
+fn move_store(to: Option<&str>, is_forced: bool, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
+    daemon::start(global)?;
+    let client = global.daemon()?;
+    let mut request = StoreMoveRequest::default();
+    if is_forced {
+        let info = client.store()?;
+        if let Some(risk) = describe_risk(&info)
+            && !is_confirmed
+        {
+            output::confirm("force the move", &risk)?;
+        }
+        // Without a risk, nothing was confirmed. The store may fail in the next moment.
+        request.off_hosts = describe_risk(&info).map(|_| info.silent_hosts);
+        if request.off_hosts.is_none() && to.is_none() {
+            let message = format!("the store works at {}, and all hosts respond; nothing has changed", info.url);
+            return global.print(&json!({ "store": info.url }), message);
+        }
+    }
+    request.to = to.map(|to| daemon::as_owner(global, |global| resolve_target(to, global))).transpose()?;
+    let url = client.move_store(&request)?;
+    let mut text = match url.parse::<StoreUrl>()?.host() {
+        Some(host) => format!("the store is on {host}"),
+        None => format!("the store is at {url}"),
+    };
+    if request.off_hosts.is_some() {
+        text += "; the replicas that have waited for it continue within seconds, which `pollux ls` shows";
+    }
+    global.print(&json!({ "store": url }), text)
+}
+
+/// Redeems the token of a witness, and makes paths valid in the daemon's working directory.
+fn resolve_target(to: &str, global: &GlobalArgs) -> Result<String> {
+    Ok(match tokens::resolve_store(to, &global.host_state_dir().auth_policy())? {
+        StoreUrl::Directory(_) if !to.contains('/') => to.into(),
+        StoreUrl::Directory(path) => std::path::absolute(path)?.display().to_string(),
+        url => url.absolute().to_string(),
+    })
+}
+
+/// Says what an operator confirms with --force, and what is lost if that is wrong. `None` if there is nothing to force.
+fn describe_risk(info: &StoreInfo) -> Option<String> {
+    let mut must_be_off = Vec::from_iter(info.silent_hosts.iter().map(ToString::to_string));
+    if info.fault.is_some() && info.host.is_none() {
+        must_be_off.push(format!("the old store {}", info.url));
+    }
+    if must_be_off.is_empty() {
+        return info.fault.as_ref().map(|fault| format!("{fault}; a new store starts from what the hosts know"));
+    }
+    let names = must_be_off.join(" and ");
+    let mut risk = format!(
+        "{names} must be off. Otherwise a workload can run twice, and the writes on one side are lost, although that \
+         copy is kept. So are the writes that a host has acknowledged alone, after it had lost contact"
+    );
+    if !info.is_forced_move_noticed {
+        risk += ". Most hosts do not respond, so none of them may start again before it can reach this host";
+    }
+    Some(risk)
+}
+
 /// Marks the newest generation as ended on behalf of its holder. Earlier claims stay, so that the generations recorded
 /// in disk labels remain valid.
-fn release_claim(store: &mut AnyStore, vm: &str) -> Result<Option<Claim>> {
+fn release_claim(store: &mut ClusterStore, vm: &str) -> Result<Option<Claim>> {
     let Some(claim) = store.latest_claim(vm)?.filter(|claim| !claim.is_tombstone()) else { return Ok(None) };
     let conflict_error =
         |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
@@ -107,7 +181,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create a temporary directory");
         let url = StoreUrl::Directory(dir.path().into());
         url.init(&Policy::default()).expect("initialise the store");
-        let mut store = url.open(&Policy::default()).unwrap();
+        let mut store = ClusterStore::open(&url, &Policy::default(), None).unwrap();
         assert_eq!(
             release_claim(&mut store, "vm").expect("release an unclaimed workload"),
             None,

@@ -52,6 +52,8 @@ fn no_endpoint_works_without_its_role_or_for_another_origin() {
     for line in ["POST /v1/shutdown", "DELETE /v1/listener"] {
         assert_eq!(api.send(1, line, &api.admin).status(), 403, "{line}");
     }
+    let headers = [("Authorization", &*bearer), ("Content-Type", "application/json")];
+    assert_eq!(api.send_with(1, "POST /v1/store/move", &headers, b"{}").status(), 403);
     assert!(api.text(1, "GET /v1/workloads/vm").contains("PASSWORD=hunter2"));
     let events = api.json(1, "GET /v1/events");
     let new_events = &events.as_array().unwrap()[before.as_array().unwrap().len()..];

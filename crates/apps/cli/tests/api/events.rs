@@ -93,6 +93,18 @@ fn webhook_gets_each_event_once_also_when_its_sender_dies() {
 }
 
 #[test]
+fn webhook_survives_a_forced_move_of_the_store() {
+    let layout = pollux_testbed::Layout::loopback(crate::common::release_binary().as_ref(), 2);
+    let cluster = Cluster::start_with(pollux_testbed::Layout { store: pollux_testbed::StoreKind::BuiltIn, ..layout });
+    let receiver = Receiver::start();
+    cluster.run_ok(1, &["webhook", "set", &receiver.url()]);
+    receiver.accept_until(EventKind::WebhookSet);
+    cluster.signal(0, Signal::KILL);
+    cluster.run_ok(1, &["cluster", "store", "move", "--force", "--yes"]);
+    receiver.accept_until(EventKind::StoreMoved);
+}
+
+#[test]
 fn failing_webhook_delays_nothing_loses_nothing_and_stays_secret() {
     let cluster = Cluster::start(2);
     run_service(&cluster, 0, "vm", "");

@@ -77,7 +77,9 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     }
 
     // Publishing the port of a host's service does not open that service.
-    run_service(&cluster, 0, "intruder", "--no-protect -p 9000:7000");
+    // The third host has the port free. The command fails if the others report their conflicts in time.
+    let args = service_args(&cluster, "intruder", "--no-protect -p 9000:7000");
+    _ = cluster.run(2, &Vec::from_iter(args.iter().map(String::as_str)));
     eventually("the port is reported", || {
         let info = cluster.client(0).workload("intruder").and_then(|workload| workload.info()).ok()?;
         (info.diagnosis.state == State::Degraded).then_some(())

@@ -1,6 +1,7 @@
 //! Clusters of real daemons on one machine. A host failure is simulated by killing all of the host's processes.
 //!
-//! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
+//! Modules: `stores` covers the store backends, `store_moves` the built-in store and moves between stores,
+//! `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
 //! `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
 //! `connections` which connection survives what,
@@ -41,6 +42,8 @@ mod recovery;
 mod security;
 #[cfg(target_arch = "x86_64")]
 mod sessions;
+#[cfg(target_arch = "x86_64")]
+mod store_moves;
 mod stores;
 mod undo;
 #[cfg(target_arch = "x86_64")]

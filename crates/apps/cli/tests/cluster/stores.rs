@@ -34,8 +34,9 @@ fn witness_survives_restarts_and_rejects_a_removed_host() {
     let removed = 3 - primary - backup;
     cluster.run_ok(primary, &["cluster", "remove", &format!("host{}", removed + 1)]);
     cluster.signal(removed, Signal::KILL);
-    let error = cluster.restart_host(removed).expect_err("the witness rejects the removed host");
-    assert!(format!("{error:#}").contains("rejected this host"), "{error:#}");
+    cluster.restart(removed);
+    let error = cluster.run_expect_err(removed, &["ls"]);
+    assert!(error.message.contains("rejected this host"), "{error:?}");
 }
 
 #[test]

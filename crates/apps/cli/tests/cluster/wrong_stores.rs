@@ -21,11 +21,14 @@ fn check_rebuilt(cluster: &Cluster, counter: &mut Counter<'_>, lose_store: impl 
     lose_store();
     counter.wait_for(primary, State::Degraded, "");
     cluster.run_ok(idle, &["serve", "daemon", "--stop"]);
-    let error = cluster.restart_host(idle).expect_err("a daemon refuses another store");
-    assert!(format!("{error:#}").contains("pollux cluster rebuild"), "{error:#}");
-    assert!(cluster.run_expect_err(backup, &["cluster", "rebuild"]).message.contains("confirmation"));
-    cluster.run_ok(backup, &["cluster", "rebuild", "--yes"]);
     cluster.restart(idle);
+    let error = cluster.run_expect_err(idle, &["ls"]);
+    assert!(error.to_line().contains("pollux cluster store move --force"), "a daemon refuses another store: {error:?}");
+    let url = cluster.client(backup).daemon().store().expect("ask the daemon").url;
+    assert!(
+        cluster.run_expect_err(backup, &["cluster", "store", "move", "--force", &url]).message.contains("confirmation")
+    );
+    cluster.run_ok(backup, &["cluster", "store", "move", "--force", "--yes", &url]);
     assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
     cluster.signal(primary, Signal::KILL);
     session.check();

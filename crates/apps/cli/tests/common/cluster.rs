@@ -60,6 +60,11 @@ impl Cluster {
         Self(Testbed::start_with(layout).expect("start the cluster"))
     }
 
+    /// Prepares the hosts, of which none is in a cluster yet.
+    pub fn create(layout: Layout) -> Self {
+        Self(Testbed::create(layout).expect("prepare the hosts"))
+    }
+
     /// Runs a command that must succeed, and returns its standard output.
     #[track_caller]
     pub fn run_ok(&self, host: usize, args: &[&str]) -> String {

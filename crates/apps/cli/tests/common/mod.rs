@@ -116,7 +116,7 @@ pub fn run_ok(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
 }
 
 #[track_caller]
-fn successful_output(command: &mut Command) -> String {
+pub fn successful_output(command: &mut Command) -> String {
     let output = command.output().expect("run the command");
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{command:?}: {}\n{stdout}{stderr}", output.status);

@@ -99,8 +99,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
     ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
-    // The store is intact, so this changes nothing. `cluster::wrong_stores` loses it first.
-    ("cluster rebuild", [KeepsPair(|s| _ = s.json("cluster rebuild --yes")); 2]),
+    ("cluster store move", [KeepsPair(move_store); 2]),
     ("cluster store show", [KeepsPair(store_show); 2]),
     ("protect", [KeepsPair(change_strategy); 2]),
     ("unprotect", [ChangesPair(unprotect); 2]),
@@ -400,6 +399,14 @@ fn ended_job_cannot_be_cancelled(s: &mut TestWorkload<'_>) {
         ErrorCode::WrongState
     );
     s.service.check();
+}
+
+/// Moves the store to the host without a replica, and back.
+fn move_store(s: &mut TestWorkload<'_>) {
+    let url = s.json("cluster store move")["store"].to_string();
+    assert!(url.contains(&format!("host:{}@", host_name(s.hosts[2]))), "{url}");
+    s.wait_and_check();
+    s.json(&format!("cluster store move {}", s.cluster.store().url()));
 }
 
 fn store_show(s: &mut TestWorkload<'_>) {

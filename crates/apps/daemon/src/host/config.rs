@@ -1,7 +1,10 @@
 //! The daemon's configuration, and the layout of its state directory:
 //!
 //! ```text
-//!  host.json     the host's name, address and store
+//!  host.json     the host's name and address, and the store that it has joined
+//!  store-location.json
+//!                where that store is, if it has moved
+//!  store/        the built-in store
 //!  record.key    the key with which specifications are encrypted in the store
 //!  store.json    what this host has last written to the store
 //!  probe         the block that the disk probe overwrites
@@ -17,10 +20,13 @@
 //! ```
 
 use crate::store::record_key::RecordKey;
+use crate::store::records::store_unavailable;
 use pollux_api::spec::{Bind, Container, HostFiles, InterfaceAddress, Machine, Native, Volume, normalize_target};
 use pollux_api::{ByteSize, Error, ErrorCode, Spec, paths};
+use pollux_arbiter::ArbiterId;
 use pollux_cluster::{HostName, WorkloadName};
 use pollux_io::net::Uplink;
+use pollux_store::{BUILT_IN_NAME, ClusterStore, LOCATION_FILE, StoreUrl};
 use pollux_trust::{Policy, Trust};
 use pollux_vmm::ErrorExt;
 use serde::{Deserialize, Serialize};
@@ -70,7 +76,7 @@ pub struct Config {
     pub name: HostName,
     /// `IP:PORT` of the daemon. Other hosts also reach the replicas and the gateway there.
     pub address: String,
-    /// The URL of the cluster's shared store.
+    /// The URL that the cluster's store had when this host joined. [`HostDir::store`] follows its moves.
     pub store: String,
     /// The failure domain. The replicas of a workload never share one.
     pub rack: Option<String>,
@@ -264,6 +270,32 @@ impl HostDir {
     #[must_use]
     pub fn auth_policy(&self) -> Policy {
         Policy::new(Some(self.trust().directory().into()))
+    }
+
+    /// Returns a client of the cluster's store. It connects now only if this host does not know the store's ID.
+    ///
+    /// Fails if the URL is invalid, or if the ID can be read neither from the trust directory nor from the store.
+    pub fn store(&self, config: &Config) -> Result<ClusterStore, Error> {
+        let url = config.store.parse().map_err(|error| Error::from_chain(&error))?;
+        let known_id = self.trust().cluster().map_err(|error| Error::from_chain(&error))?;
+        let policy = self.auth_policy();
+        match known_id.as_deref().and_then(ArbiterId::from_hex) {
+            // A pod must not count as a host before it reaches its store.
+            Some(id) if !matches!(url, StoreUrl::Kubernetes(_)) => {
+                Ok(ClusterStore::new(id, &url, &policy, Some(&self.0)))
+            }
+            _ => ClusterStore::open(&url, &policy, Some(&self.0)).map_err(store_unavailable),
+        }
+    }
+
+    /// Deletes the built-in store and the store's location, which belong to a cluster that this host is no longer in.
+    ///
+    /// Fails if they exist and cannot be deleted.
+    pub fn forget_store(&self) -> io::Result<()> {
+        let location = std::fs::remove_file(self.0.join(LOCATION_FILE));
+        let built_in = std::fs::remove_dir_all(self.0.join(BUILT_IN_NAME));
+        let is_fault = |error: &io::Error| error.kind() != io::ErrorKind::NotFound;
+        [location, built_in].into_iter().filter_map(Result::err).find(is_fault).map_or(Ok(()), Err)
     }
 
     /// The directory of a workload's files.

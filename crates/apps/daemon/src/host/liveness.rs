@@ -10,6 +10,7 @@
 //! Invariant: safety never depends on this. Two hosts may disagree, and only a claim in the store makes a primary.
 
 use pollux_api::Heartbeat;
+use pollux_arbiter::Epoch;
 use pollux_cluster::{Evidence, HostEvidence, HostName, LinkFault};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -38,6 +39,8 @@ struct Peer {
     /// The evidence in its last heartbeat, and when that has arrived.
     evidence: HostEvidence,
     heard_at: Option<Instant>,
+    /// The epoch of the store in that heartbeat.
+    store_epoch: Option<Epoch>,
     /// What this host has found on the path to it.
     link_fault: Option<LinkFault>,
 }
@@ -138,6 +141,7 @@ impl Liveness {
         sender.direct = sender.direct.max(heartbeat.age_ms.and_then(instant));
         sender.evidence.clone_from(&heartbeat.evidence);
         sender.heard_at = Some(now);
+        sender.store_epoch = Some(Epoch(heartbeat.store_epoch));
         for (name, age_ms) in &heartbeat.relayed_ages_ms {
             if let Some(peer) = self.peers.get_mut(name) {
                 peer.relayed = peer.relayed.max(instant(*age_ms));
@@ -165,6 +169,16 @@ impl Liveness {
 
     pub(crate) fn has_worked(&self, host: &HostName, now: Instant) -> bool {
         self.peers.get(host).is_some_and(|peer| peer.has_worked(now))
+    }
+
+    /// Returns whether the daemon of `host` sends heartbeats, even without the store.
+    pub(crate) fn is_heard(&self, host: &HostName, now: Instant) -> bool {
+        self.peers.get(host).is_some_and(|peer| is_within(peer.heard_at, HEARTBEAT_TIMEOUT, now))
+    }
+
+    /// Returns the epoch of the store of each host that has sent a heartbeat.
+    pub(crate) fn store_epochs(&self) -> BTreeMap<HostName, Epoch> {
+        self.peers.iter().filter_map(|(name, peer)| Some((name.clone(), peer.store_epoch?))).collect()
     }
 
     pub(crate) fn peer_count(&self) -> usize {

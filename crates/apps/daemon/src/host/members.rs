@@ -1,18 +1,14 @@
 //! Membership: how a new host learns about its cluster, and how the members' keys reach each host's trust directory.
 
-use crate::host::config::{Config, HostDir};
-use crate::host::remote;
+use crate::host::config::HostDir;
+use crate::host::{remote, store_access};
 use crate::store::records::{self, Store};
 use pollux_api::{Error, Membership, Request, Response};
+use pollux_arbiter::Location;
 use pollux_cluster::{Host, HostName};
-use pollux_store::StoreUrl;
-use pollux_store::etcd::EtcdUrl;
-use pollux_trust::{KnownPeers, Peer, PublicKey, Role, Trust, TrustError};
+use pollux_trust::{Peer, PublicKey, Role, Trust, TrustError};
 use pollux_vmm::ErrorExt;
-use std::collections::BTreeMap;
-use std::fs;
 use std::io::{self, BufReader};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// How often the store is checked for a new host's record.
@@ -20,55 +16,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the configuration for `peer`, which has just enrolled with a join token.
 pub(crate) fn membership_for(
-    config: &Config,
     dir: &HostDir,
     store: &mut impl Store,
+    location: &Location,
     peer: &Peer,
 ) -> io::Result<Membership> {
     wait_until_registered(store, peer)?;
-    let known = dir.trust().known_peers().map_err(io::Error::other)?;
-    let witnesses =
-        known.peers().iter().filter(|peer| peer.has_any_role(&[Role::Witness])).map(Peer::to_string).collect();
     let name = HostName(peer.name.clone());
-    let files = read_store_files(&config.store)?;
-    Ok(Membership { name, store: config.store.clone(), record_key: dir.record_key()?.0, witnesses, files })
-}
-
-fn etcd_location(store: &str) -> Option<EtcdUrl> {
-    match store.parse() {
-        Ok(StoreUrl::Etcd(location)) => Some(location),
-        _ => None,
-    }
-}
-
-/// Reads the TLS files that a host needs to connect to the store.
-fn read_store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
-    let location = etcd_location(store);
-    let read = |(name, path): (&str, &Path)| {
-        let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        Ok((name.to_owned(), fs::read_to_string(path).map_err(with_path)?))
-    };
-    location.iter().flat_map(EtcdUrl::files).map(read).collect()
-}
-
-/// Saves the store's TLS files in the host's directory with mode 0600. Returns the store's URL with their new
-/// paths.
-fn save_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>) -> io::Result<String> {
-    let Some(location) = etcd_location(store) else { return Ok(store.into()) };
-    if files.is_empty() {
-        return Ok(store.into());
-    }
-    // The URL must not depend on the daemon's working directory.
-    let host_dir = std::path::absolute(dir.path())?;
-    let mut saved_paths = BTreeMap::new();
-    for (name, path) in location.files() {
-        let Some(text) = files.get(name) else { continue };
-        let saved = host_dir.join(format!("etcd.{name}"));
-        pollux_fs::replace(&saved, 0o600, text.as_bytes())?;
-        saved_paths.insert(path.to_owned(), saved);
-    }
-    let location = location.clone().map_files(|path| saved_paths.get(path).cloned().unwrap_or_else(|| path.into()));
-    Ok(StoreUrl::Etcd(location).to_string())
+    Ok(Membership { name, record_key: dir.record_key()?.0, store: store_access::describe(dir, location)? })
 }
 
 /// Creates a preliminary record for a peer that has enrolled with a join token. The peer completes the record later,
@@ -94,23 +49,21 @@ fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> 
     Err(io::Error::other("the peer is not a member, and has not joined with a token"))
 }
 
-/// Fetches the cluster's configuration from the host that issued the token, and adds the cluster's witnesses
-/// to the trust directory.
+/// Fetches the cluster's configuration from the host that issued the token, and adds the store's servers to the trust
+/// directory. Returns this host's name, and the store's location.
 ///
 /// Fails with the last address's error if none yields a configuration that can be stored. The record key and the
 /// store's files may then have been written.
-pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membership> {
+pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<(HostName, Location)> {
     let mut last_error = io::Error::other("the token contains no address");
     for address in addresses {
         let result = remote::send(dir, address, &Request::Membership).and_then(|stream| {
-            let mut membership = match remote::receive(&mut BufReader::new(stream))? {
+            let membership = match remote::receive(&mut BufReader::new(stream))? {
                 Response::Membership(membership) => membership,
                 other => return Err(io::Error::other(other.into_unexpected_error())),
             };
             dir.set_record_key(crate::store::record_key::RecordKey(membership.record_key))?;
-            membership.store = save_store_files(dir, &membership.store, &membership.files)?;
-            trust_witnesses(&dir.trust(), &membership.witnesses).map_err(io::Error::other)?;
-            Ok(membership)
+            Ok((membership.name, store_access::install(dir, &membership.store)?))
         });
         match result {
             Ok(membership) => return Ok(membership),
@@ -118,16 +71,6 @@ pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membe
         }
     }
     Err(last_error)
-}
-
-fn trust_witnesses(trust: &Trust, lines: &[String]) -> Result<(), TrustError> {
-    trust.update_known(|known| {
-        for peer in lines.join("\n").parse::<KnownPeers>()?.peers() {
-            // The name is only a local label, and must not replace another peer's entry.
-            known.add(Peer { name: known.unique_name(&peer.name, &peer.key), ..peer.clone() })?;
-        }
-        Ok(())
-    })
 }
 
 /// Updates a witness's `trust` from the host records in its own `store`: adds the members, and removes hosts that were
@@ -205,7 +148,6 @@ pub(crate) fn update_own_record(
 mod tests {
     use super::*;
     use pollux_store::DirectoryStore;
-    use std::os::unix::fs::PermissionsExt;
 
     fn member(name: &str, trust: &Trust) -> Host {
         let name = HostName(name.into());
@@ -238,32 +180,6 @@ mod tests {
         assert_eq!((known().len(), &known()[0]), (2, &peer));
         trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &peer_trust) }]).expect("remove the host");
         assert_eq!(known(), [peer]);
-    }
-
-    #[test]
-    fn joining_host_receives_the_store_files() {
-        let [first, second] = [(); 2].map(|()| tempfile::tempdir().expect("create a temporary directory"));
-        let file = |name: &str| first.path().join(name).display().to_string();
-        for name in ["ca.pem", "own.pem", "own.key"] {
-            fs::write(file(name), name).unwrap();
-        }
-        let [ca, cert, key] = ["ca.pem", "own.pem", "own.key"].map(file);
-        let store = format!("etcd:a:2379/pollux?ca={ca}&cert={cert}&key={key}");
-        let dir = HostDir(second.path().into());
-        let saved_url = save_store_files(&dir, &store, &read_store_files(&store).expect("read the TLS files")).unwrap();
-        let location = etcd_location(&saved_url).expect("parse the URL");
-        assert_eq!(location.endpoints, ["a:2379"]);
-        for ((name, path), text) in location.files().iter().zip(["ca.pem", "own.pem", "own.key"]) {
-            assert!(path.starts_with(second.path()), "{name}");
-            assert_eq!(fs::read_to_string(path).unwrap(), text);
-            assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
-        }
-        fs::remove_file(file("own.key")).unwrap();
-        assert!(read_store_files(&store).expect_err("the key file is missing").to_string().contains("own.key"));
-        assert_eq!(
-            save_store_files(&dir, "/srv/pollux", &BTreeMap::new()).expect("accept a directory store"),
-            "/srv/pollux"
-        );
     }
 
     #[test]

@@ -290,12 +290,13 @@ impl ReplicaProcess {
     }
 }
 
-/// Returns why the replica could not write a claim, unless that is a [`ReplicaFault::ClaimMissing`].
+/// Returns why the replica could not write a claim, unless that has a [`ReplicaFault`] of its own.
 fn store_error(status: &ReplicaStatus) -> Option<String> {
     match status.store_fault.as_ref()? {
         StoreFault::Unusable(error) => Some(error.clone()),
         // The primary restores the claim.
         StoreFault::ClaimMissing => (status.role == Role::Backup).then(|| "it lacks the primary's claim".into()),
+        StoreFault::ClaimDeferred => None,
     }
 }
 
@@ -312,6 +313,7 @@ fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
         (!status.devices.damaged_files.is_empty(), ReplicaFault::DiskDamaged),
         (store_error(status).is_some(), ReplicaFault::StoreUnusable),
         (is_stuck, ReplicaFault::ClaimMissing),
+        (status.store_fault == Some(StoreFault::ClaimDeferred), ReplicaFault::ClaimDeferred),
     ];
     faults.into_iter().filter_map(|(is_present, fault)| is_present.then_some(fault)).collect()
 }

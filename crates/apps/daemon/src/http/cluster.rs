@@ -13,7 +13,8 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures_util::StreamExt;
 use pollux_api::{
-    Check, Error, HostConnections, HostList, HostName, Job, JobState, LoggedEvent, WebhookInfo, WebhookSettings,
+    Check, Error, HostConnections, HostList, HostName, Job, JobState, LoggedEvent, StoreInfo, StoreMoveRequest,
+    WebhookInfo, WebhookSettings,
 };
 use serde::Deserialize;
 use std::time::{Duration, Instant};
@@ -30,6 +31,8 @@ routes! {
     put "/v1/hosts/{host}/drain" => drain_host,
     delete "/v1/hosts/{host}/drain" => undo_drain,
     get "/v1/hosts/{host}/connections" => list_connections,
+    get "/v1/store" => get_store,
+    post "/v1/store/move" => move_store,
     get "/v1/events" => list_events,
     get "/v1/webhook" => get_webhook,
     put "/v1/webhook" => set_webhook,
@@ -88,6 +91,23 @@ async fn list_connections(State(app): State<App>, Path(host): Path<String>) -> R
 #[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change."))))]
 async fn undo_drain(State(app): State<App>, Path(host): Path<String>) -> Result<StatusCode, ApiError> {
     app.run(move |handler| handler.set_draining(&HostName(host), false)).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Show where the store is, and which hosts do not respond.
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/store", tag = "cluster", responses((status = 200, description = "As this host sees it.", body = StoreInfo))))]
+async fn get_store(State(app): State<App>) -> Reply<StoreInfo> {
+    app.run(|handler| Ok(handler.store_mover.info())).await.map(Json)
+}
+
+/// Move the store while the workloads run. Only on the Unix socket, because the target may name files of this host.
+#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/store/move", tag = "cluster", request_body = StoreMoveRequest, responses((status = 200, description = "The store's URL.", content_type = "application/json", body = String))))]
+async fn move_store(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Json(request): Json<StoreMoveRequest>,
+) -> Reply<String> {
+    caller.require_local()?;
+    app.run(move |handler| handler.move_store(&request)).await.map(Json)
 }
 
 #[derive(Deserialize)]

@@ -14,7 +14,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use pollux_api::{Certificate, Error, ListenerSettings, paths};
-use pollux_store::AnyStore;
+use pollux_store::ClusterStore;
 use pollux_vmm::{ErrorExt, error_line};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -74,7 +74,7 @@ pub(super) struct TcpServer {
 }
 
 /// Serves the API on a background thread until the process exits. Fails with `AddrInUse` if another daemon runs.
-pub(crate) fn serve(handler: Handler<Authenticated<AnyStore>>) -> io::Result<()> {
+pub(crate) fn serve(handler: Handler<Authenticated<ClusterStore>>) -> io::Result<()> {
     let socket = pollux_fs::socket::bind(&paths::daemon_socket(handler.dir.path()))?;
     socket.set_nonblocking(true)?;
     let local_socket = socket.try_clone()?;

@@ -30,7 +30,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use pollux_api::{Error, ErrorCode, Job, MAX_JSON_BYTES};
-use pollux_store::AnyStore;
+use pollux_store::ClusterStore;
 use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -39,7 +39,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 struct App(Arc<AppState>);
 
 struct AppState {
-    handler: Handler<Authenticated<AnyStore>>,
+    handler: Handler<Authenticated<ClusterStore>>,
     /// Its holder takes no other lock.
     audit_log: Mutex<audit::AuditLog>,
     router: OnceLock<Router>,
@@ -49,14 +49,14 @@ struct AppState {
 }
 
 impl App {
-    fn handler(&self) -> &Handler<Authenticated<AnyStore>> {
+    fn handler(&self) -> &Handler<Authenticated<ClusterStore>> {
         &self.0.handler
     }
 
     /// Runs `work` on a thread that may block. The work is finished even if the client disconnects.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Handler<Authenticated<AnyStore>>) -> Result<T, Error> + Send + 'static,
+        work: impl FnOnce(&mut Handler<Authenticated<ClusterStore>>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, ApiError> {
         let mut handler = self.handler().clone();
         let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -69,7 +69,7 @@ impl App {
     /// Like [`App::run`], for a request that starts a job.
     async fn accept(
         &self,
-        work: impl FnOnce(&mut Handler<Authenticated<AnyStore>>) -> Result<Job, Error> + Send + 'static,
+        work: impl FnOnce(&mut Handler<Authenticated<ClusterStore>>) -> Result<Job, Error> + Send + 'static,
     ) -> Accepted {
         Ok((StatusCode::ACCEPTED, Json(self.run(work).await?)))
     }

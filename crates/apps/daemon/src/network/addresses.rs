@@ -4,7 +4,7 @@ use super::{lock, plan};
 use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
 use pollux_cluster::{DesiredState, Host, HostName};
-use pollux_store::StoreUrl;
+use pollux_store::{ClusterStore, StoreUrl};
 use pollux_vmm::egress::{AddressFile, local_addresses};
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
@@ -12,7 +12,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often this host's interfaces are listed, and the names of the store's servers are resolved.
 const LIST_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,32 +37,37 @@ pub(super) struct Addresses {
 }
 
 /// Returns the addresses of the store's servers. A name that does not resolve is left out.
-fn resolve(store: &str) -> BTreeSet<SocketAddr> {
+fn resolve(store: &StoreUrl) -> BTreeSet<SocketAddr> {
     let resolve = |server: &String| server.to_socket_addrs().into_iter().flatten();
-    match store.parse() {
-        Ok(StoreUrl::Witness(server)) => resolve(&server).collect(),
-        Ok(StoreUrl::Etcd(url)) => {
+    match store {
+        StoreUrl::Witness(server) => resolve(server).collect(),
+        StoreUrl::Etcd(url) => {
             let members = url.endpoints.iter().flat_map(resolve);
             members.flat_map(|member| [member, SocketAddr::new(member.ip(), ETCD_PEER_PORT)]).collect()
         }
-        // A pod may use the API server, with credentials of its own.
-        Ok(StoreUrl::Directory(_) | StoreUrl::Kubernetes(_)) | Err(_) => BTreeSet::new(),
+        // A host's ports are closed anyway. A pod may use the API server, with credentials of its own.
+        StoreUrl::Host { .. } | StoreUrl::Directory(_) | StoreUrl::Kubernetes(_) => BTreeSet::new(),
     }
 }
 
 impl Addresses {
-    /// Starts the threads that update the file. `store` is the store's URL.
-    pub(super) fn start(dir: HostDir, store: String) -> io::Result<Arc<Self>> {
+    /// Starts the threads that update the file.
+    pub(super) fn start(dir: HostDir, store: ClusterStore) -> io::Result<Arc<Self>> {
+        let mut url = store.url();
         // A damaged file is replaced.
         let written = Mutex::new(AddressFile::read(dir.path()).unwrap_or_default());
-        let sources = Mutex::new(Sources { records: None, local: local_addresses()?, store: resolve(&store) });
+        let sources = Mutex::new(Sources { records: None, local: local_addresses()?, store: resolve(&url) });
         let addresses = Arc::new(Self { dir, sources, written });
         let shared = addresses.clone();
         std::thread::Builder::new().name("resolve".into()).spawn(move || {
             loop {
-                std::thread::sleep(RESOLVE_INTERVAL);
+                let started = Instant::now();
+                while started.elapsed() < RESOLVE_INTERVAL && store.url() == url {
+                    std::thread::sleep(LIST_INTERVAL);
+                }
+                url = store.url();
                 // Earlier addresses stay, because the resolver may be down.
-                let found = resolve(&store);
+                let found = resolve(&url);
                 lock(&shared.sources).store.extend(found);
             }
         })?;

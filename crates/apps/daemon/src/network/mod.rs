@@ -127,6 +127,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+pub(crate) fn is_gateway_running(dir: &HostDir) -> bool {
+    supervisor::gateway_status(dir).is_ok()
+}
+
 /// Returns the address that the workload's name resolves to.
 pub(crate) fn address_of(record: &WorkloadRecord) -> Option<Ipv4Addr> {
     let fixed = record.spec.nets.iter().filter(|net| !net.cluster).find_map(|net| net.ip);
@@ -159,14 +163,14 @@ pub(crate) fn check_health_path(config: &Config, spec: &Spec) -> Result<(), Erro
 
 impl Network {
     /// Starts the thread that supervises the gateway and the devices.
-    pub(crate) fn start(config: Config, dir: HostDir) -> io::Result<Self> {
+    pub(crate) fn start(config: Config, dir: HostDir, store: pollux_store::ClusterStore) -> io::Result<Self> {
         let known = std::fs::read(plan::path(&dir, DEVICES_FILE)).unwrap_or_default();
         let known: BTreeMap<WorkloadName, SavedDevice> = serde_json::from_slice(&known).unwrap_or_default();
         let known = known.into_iter().filter_map(|(name, saved)| Some((name, saved.load(&config)?)));
         let devices = Mutex::new(known.collect());
         let supervisor = Mutex::new(Supervisor::new(dir.clone()));
         let shared = Arc::new(Shared {
-            addresses: Addresses::start(dir.clone(), config.store.clone())?,
+            addresses: Addresses::start(dir.clone(), store)?,
             unrouted: Mutex::default(),
             planner: Mutex::new(Planner::new(Plan::read(&dir).unwrap_or_default())),
             config,

@@ -371,8 +371,11 @@ impl<S: Store> Daemon<S> {
             {
                 tracing::debug!(workload = %name, "{}", error.message);
             }
+            let new_address = status.listen.as_ref().and_then(|listen| with_host_address(listen, &self.config.address));
             let request = if !status.role.is_primary() {
                 continue;
+            } else if let Some(address) = new_address {
+                ReplicaRequest::SetAddress { address }
             } else if local.applied != Some(current) {
                 ReplicaRequest::SetStopPolicy { signal: spec.stop_signal, timeout: spec.stop_timeout }
             } else if status.strategy != strategy {
@@ -387,6 +390,12 @@ impl<S: Store> Daemon<S> {
             }
         }
     }
+}
+
+/// Returns the address of a replica that has started before its host got `host_address`.
+fn with_host_address(listen: &str, host_address: &str) -> Option<String> {
+    let (old, name) = listen.split_once('/')?;
+    (old != host_address).then(|| format!("{host_address}/{name}"))
 }
 
 /// Returns the limits for the replica on `local`, if it has a volume without a size.

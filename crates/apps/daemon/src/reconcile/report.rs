@@ -5,7 +5,7 @@
 //! it knows about hosts and workloads. A host with a lower number than it has once kept was restored itself, and its
 //! disks may lack writes. If another daemon writes reports under this host's name, the one that started later stops.
 //!
-//! A host that has written no report since the backup recognises the restore by [`SeenRecords`].
+//! [`StoreEvidence::age`] decides from what this file compares.
 
 use crate::host::config::HostDir;
 use crate::host::config::Space;
@@ -20,7 +20,7 @@ use pollux_api::{Error, ErrorCode, ReplicaStatus};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{
     CpuFeatures, DesiredState, Event, EventKind, Host, HostFault, HostName, HostReport, RecordName, ReplicaReport,
-    SeenRecords, WorkloadName,
+    SeenRecords, StoreAge, StoreEvidence, WorkloadName,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -314,18 +314,46 @@ impl<S: Store> Daemon<S> {
         Ok(must_write)
     }
 
-    /// Checks whether the store is older than this host's last report, and repairs it if so. Returns true in that case.
-    pub(crate) fn check_restore(&mut self) -> Result<bool, Error> {
+    /// Compares the store with what this host knows, and writes back what the store lacks.
+    pub(crate) fn repair_store(&mut self) -> Result<StoreAge, Error> {
+        let seen = self.read_seen_records()?;
+        let altered_host = self.written.outdated_hosts(&self.records.hosts).into_iter().next();
+        let altered_workloads = self.find_altered_workloads()?;
+        let evidence = StoreEvidence {
+            written_sequence: self.written.sequence,
+            stored_sequence: self.confirm_stored_sequence()?,
+            has_older_record: !seen.older_than(&self.written.seen).is_empty(),
+            lacks_saved_record: altered_host.is_some() || !altered_workloads.is_empty(),
+        };
+        let age = evidence.age();
+        if age >= StoreAge::BeforeVolumeChange {
+            tracing::warn!(?evidence, "the store is older than what this host has read before");
+            self.written.restore_found_ms = Some(records::now_ms());
+        }
+        if age == StoreAge::BeforeReport {
+            self.repair_restored_store()?;
+        } else {
+            self.repair_altered_records(altered_host, &altered_workloads)?;
+        }
+        if seen != self.written.seen {
+            self.written.seen = seen;
+            self.written.save(&self.dir);
+        }
+        Ok(age)
+    }
+
+    /// Returns the sequence number of this host's report in the store. A listing may be stale.
+    fn confirm_stored_sequence(&mut self) -> Result<u64, Error> {
         if self.stored_sequence() >= self.written.sequence {
-            return Ok(false);
+            return Ok(self.stored_sequence());
         }
-        // A listing may be stale, and a report may be damaged.
-        let entry = self.store.get(&self.report_key()).map_err(store_unavailable)?;
-        let sequence = entry.map_or(Ok(0), |entry| records::decode(&entry).map(|report: HostReport| report.sequence));
-        if !sequence.is_ok_and(|sequence| sequence < self.written.sequence) {
-            return Ok(false);
-        }
-        self.written.restore_found_ms = Some(records::now_ms());
+        let Some(entry) = self.store.get(&self.report_key()).map_err(store_unavailable)? else { return Ok(0) };
+        // A damaged report shows no restore.
+        Ok(records::decode(&entry).map_or(self.written.sequence, |report: HostReport| report.sequence))
+    }
+
+    /// Marks this host's disks, and writes back all its records.
+    fn repair_restored_store(&mut self) -> Result<(), Error> {
         for name in self.dir.list_workloads().unwrap_or_default() {
             let process = self.dir.replica(&name);
             process.set_predates_restore(true).map_err(|error| {
@@ -343,13 +371,12 @@ impl<S: Store> Daemon<S> {
         for local in self.replicas.values_mut() {
             local.claim_check = None;
         }
-        let text = format!("{} has found that the store was restored or rebuilt", self.config.name);
-        events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))?;
-        Ok(true)
+        let text = format!("{} has found that the store was restored or replaced", self.config.name);
+        events::log(&mut self.store, &self.config.name.0, &Event::new(EventKind::StoreRestored, text))
     }
 
-    /// Remembers how new the records are. Returns true if one has become older; the volumes at rest then wait for all hosts.
-    pub(crate) fn check_seen_records(&mut self) -> Result<bool, Error> {
+    /// Returns how new the records in the store are.
+    fn read_seen_records(&mut self) -> Result<SeenRecords, Error> {
         let mut seen = SeenRecords::default();
         for (_, volume) in self.records.volumes.values() {
             seen.set_volume(volume);
@@ -370,16 +397,7 @@ impl<S: Store> Daemon<S> {
                 }
             }
         }
-        let older = seen.older_than(&self.written.seen);
-        if let Some(record) = older.first() {
-            tracing::warn!(?record, "the store has an older record than this host has read before");
-            self.written.restore_found_ms = Some(records::now_ms());
-        }
-        if seen != self.written.seen {
-            self.written.seen = seen;
-            self.written.save(&self.dir);
-        }
-        Ok(!older.is_empty())
+        Ok(seen)
     }
 
     /// Writes back the members that this host knows, and its gateway.
@@ -402,18 +420,9 @@ impl<S: Store> Daemon<S> {
         }
     }
 
-    /// Writes back the records that were forged, deleted or replaced by older ones, without a restore of the whole
-    /// store. Returns whether it has found one.
-    pub(crate) fn repair_tampering(&mut self) -> Result<bool, Error> {
-        let mut tampered = Vec::new();
-        if let Some(known) = self.written.outdated_hosts(&self.records.hosts).first() {
-            tampered.push(known.name.0.clone());
-            self.repair_members()?;
-        }
-        // The address of a removed host may have been given to another one.
-        if self.records.hosts.iter().any(|host| host.name == self.config.name && !host.is_removed) {
-            self.repair_gateway()?;
-        }
+    /// Returns this host's copies of the records that the store lacks, or has in a forged or older form.
+    fn find_altered_workloads(&mut self) -> Result<Vec<Arc<WorkloadRecord>>, Error> {
+        let mut altered = Vec::new();
         let stored_report = self.records.reports.get(&self.config.name).map(|(_, report)| report.clone());
         for name in self.replicas.keys().cloned().collect::<Vec<_>>() {
             let local = &self.replicas[&name];
@@ -441,16 +450,33 @@ impl<S: Store> Daemon<S> {
                 StoredWorkload::Newer { .. } => true,
             };
             if is_tampered && !records::get(&mut self.store, &self.key, &name.0).is_ok_and(is_confirmed) {
-                self.repair_record(&saved)?;
-                tampered.push(name.0);
+                altered.push(saved.into());
             }
+        }
+        Ok(altered)
+    }
+
+    /// Writes back single records, without a restore of the whole store.
+    fn repair_altered_records(&mut self, host: Option<Host>, workloads: &[Arc<WorkloadRecord>]) -> Result<(), Error> {
+        let mut tampered = Vec::new();
+        if let Some(known) = host {
+            tampered.push(known.name.0);
+            self.repair_members()?;
+        }
+        // The address of a removed host may have been given to another one.
+        if self.records.hosts.iter().any(|host| host.name == self.config.name && !host.is_removed) {
+            self.repair_gateway()?;
+        }
+        for saved in workloads {
+            self.repair_record(saved)?;
+            tampered.push(saved.state.name.0.clone());
         }
         for subject in &tampered {
             let host = &self.config.name;
             let text = format!("the record of {subject} was changed outside the cluster; {host} has written it back");
             events::log(&mut self.store, subject, &Event::new(EventKind::RecordRepaired, text))?;
         }
-        Ok(!tampered.is_empty())
+        Ok(())
     }
 
     /// Writes back this host's copy of a record, if the store has lost the record or an operator's change to it.

@@ -306,7 +306,7 @@ impl<S: Store> Daemon<S> {
         let process = self.dir.replica(&record.state.name);
         let host = LaunchHost {
             socket: process.socket().into(),
-            store: self.config.store.clone(),
+            store: self.store_mover.location().url,
             host_dir: self.dir.path().into(),
             trust_dir: Some(self.dir.trust().directory().into()),
             id: Some(ReplicaId { host: self.config.name.clone(), number }.to_string()),

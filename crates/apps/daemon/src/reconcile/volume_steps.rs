@@ -251,8 +251,12 @@ impl<S: Store> Daemon<S> {
         }
         let key = attachment.key();
         let image = self.dir.volume_image(&key, &ImageLocation::Detached);
-        let mut new =
-            DiskLabel::new(&name.0, Generation(generation), &self.store.id().to_string(), &self.config.store.parse()?);
+        let mut new = DiskLabel::new(
+            &name.0,
+            Generation(generation),
+            &self.store.id().to_string(),
+            &self.store_mover.location().url.parse()?,
+        );
         new.primary = is_from_primary && generation > 0;
         // An operator may have chosen an image whose label is damaged.
         new.lineage = label::read(&image).ok().flatten().map(|old| old.lineage).unwrap_or_default();

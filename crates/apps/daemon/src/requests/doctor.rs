@@ -7,7 +7,7 @@ use crate::requests::handler::Handler;
 use crate::store::records::Store;
 use pollux_api::{Check, CheckResult, Request, State};
 use pollux_cluster::{ClusterView, DesiredState, Fitness, HostName};
-use pollux_vmm::{ErrorExt, error_line};
+use pollux_vmm::error_line;
 use std::time::{Duration, Instant};
 
 /// The oldest kernel with `close_range(2)`, which the sandbox needs.
@@ -124,7 +124,10 @@ impl<S: Store> Handler<S> {
         for problem in view.volumes.values().filter_map(|volume| view.diagnose_volume(volume)) {
             checks.push(failed("volume", CheckResult::Error, problem.cause, problem.hint));
         }
-        checks.extend(view.hosts.keys().filter(|host| view.is_alive(host)).map(|host| check_loss_of(&view, host)));
+        // Without the store, the view shows the cluster as it was before the failure.
+        if snapshot.error.is_none() {
+            checks.extend(view.hosts.keys().filter(|host| view.is_alive(host)).map(|host| check_loss_of(&view, host)));
+        }
         for (host, report) in view.reports.iter().filter(|(_, report)| !report.set_aside.is_empty()) {
             let names: std::collections::BTreeSet<_> = report.set_aside.iter().map(|copy| &*copy.workload.0).collect();
             let detail = format!("{host} keeps old copies of {}", Vec::from_iter(names).join(", "));
@@ -139,19 +142,23 @@ impl<S: Store> Handler<S> {
         let key = format!("doctor/{}", self.config.name);
         let started = Instant::now();
         let write = self.store.get(&key).and_then(|old| self.store.compare_and_swap(&key, old.as_ref(), Some(b"")));
-        let latency = format!("a read and a write take {:.0?}", started.elapsed());
+        let latency =
+            format!("at {}; a read and a write take {:.0?}", self.store_mover.describe_location(), started.elapsed());
+        // Only etcd has a fault while a server responds.
+        let has_alarm = health.members.iter().any(|(_, is_up)| *is_up);
         let mut checks = vec![match (&health.fault, write) {
-            (Some(fault), _) => failed(
+            (Some(fault), _) if has_alarm => failed(
                 "store",
                 CheckResult::Error,
                 fault,
-                "for etcd: compact and defragment it, and disarm the alarm with etcdctl",
+                "compact and defragment etcd, and disarm the alarm with etcdctl",
             ),
+            (Some(fault), _) => failed("store", CheckResult::Error, fault, self.store_mover.hint()),
             (_, Err(error)) => failed(
                 "store",
                 CheckResult::Error,
-                format!("no failover can be decided: {}", pollux_api::Error::from_chain(&error).to_line()),
-                "bring the store back",
+                format!("no failover can be decided: {error}"),
+                self.store_mover.hint(),
             ),
             _ if started.elapsed() > MAX_STORE_LATENCY => failed(
                 "store",

@@ -16,12 +16,14 @@ use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::replica_id::ReplicaId;
 use crate::store::sizes;
 use crate::store::volumes;
+use crate::store_mover::{StoreMover, built_in_url};
 use pollux_api::spec::{Console, Machine, Strategy};
-use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
+use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, StoreMoveRequest, Task};
 use pollux_cluster::{
     ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested, StoreStatus,
     TaskKind, WorkloadState,
 };
+use pollux_store::StoreUrl;
 use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -42,6 +44,7 @@ pub(crate) struct Handler<S> {
     pub(crate) key: RecordKey,
     pub(crate) shared: SharedState,
     pub(crate) jobs: Jobs,
+    pub(crate) store_mover: StoreMover,
     /// The last known condition of the store's servers, and when it was requested.
     pub(crate) store_status: Arc<Mutex<Option<(Instant, StoreStatus)>>>,
 }
@@ -100,16 +103,52 @@ impl<S: Store> Handler<S> {
         records::modify_host(&mut self.store, host, |host| host.is_removed = true)
     }
 
+    /// Moves the store, and returns its URL.
+    pub(crate) fn move_store(&mut self, request: &StoreMoveRequest) -> Result<String, Error> {
+        let url = request.to.as_deref().map(|to| self.store_target(to)).transpose()?;
+        match (&request.off_hosts, url) {
+            (Some(off_hosts), url) => self.store_mover.force_to(url.as_ref(), off_hosts)?,
+            (None, Some(url)) => self.store_mover.move_to(&url)?,
+            (None, None) => self.store_mover.move_to(&built_in_url(&self.config.name, &self.config.address)?)?,
+        }
+        *self.store_status.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        Ok(self.store_mover.location().url)
+    }
+
+    /// Returns the URL that [`StoreMoveRequest::to`] stands for.
+    fn store_target(&self, to: &str) -> Result<StoreUrl, Error> {
+        let host = HostName(to.into());
+        if host == self.config.name {
+            return built_in_url(&host, &self.config.address);
+        }
+        let invalid = |cause: String| Error::new(ErrorCode::InvalidArgument, format!("cannot move the store: {cause}"));
+        match to.parse().map_err(|error| invalid(format!("{error}")))? {
+            StoreUrl::Directory(path) if path.is_relative() => {
+                let view = self.shared.wait_fresh_or_stale().view;
+                let hint = "`pollux cluster hosts` lists the hosts; a directory needs a slash";
+                require_known_host(&view, &host).map_err(|error| error.hint(hint))?;
+                if view.is_draining(&host) {
+                    let error = wrong_state(format!("cannot move the store: {host} is drained"));
+                    return Err(error.hint(format!("run `pollux cluster drain {host} --undo` first")));
+                }
+                built_in_url(&host, &view.hosts[&host].address)
+            }
+            StoreUrl::Host { name, .. } => Err(invalid(format!("name the host as {name}"))),
+            url => Ok(url),
+        }
+    }
+
     /// Returns the current view, with the condition of the store. If the store fails, the view is the last one that was
     /// read, and says so.
     pub(crate) fn current_view(&mut self) -> Result<(ClusterView, ClusterSnapshot), Error> {
         let snapshot = self.shared.wait_fresh_or_stale();
+        let mut view = ClusterView::clone(&snapshot.view);
+        view.store_host = self.store_mover.store_host();
         if let Some(error) = snapshot.error.clone()
             && snapshot.records.hosts.is_empty()
         {
-            return Err(error);
+            return Err(Error { hint: error.hint.clone().or(Some(self.store_mover.hint())), ..error });
         }
-        let mut view = ClusterView::clone(&snapshot.view);
         // The reconcile loop may be blocked, or unable to read the store.
         let heard = self.shared.lock().evidence(&self.config.name);
         if heard != view.heard {
@@ -119,7 +158,7 @@ impl<S: Store> Handler<S> {
         let mut cached = self.store_status.lock().unwrap_or_else(PoisonError::into_inner);
         cached.take_if(|(at, _)| at.elapsed() > STORE_STATUS_MAX_AGE);
         view.store = match &snapshot.error {
-            Some(error) => StoreStatus { fault: Some(Error::from_chain(error).to_line()), members: Vec::new() },
+            Some(error) => StoreStatus { fault: Some(error.message.clone()), members: Vec::new() },
             None => {
                 cached.get_or_insert_with(|| (Instant::now(), info::store_status(&view, self.store.health()))).1.clone()
             }
@@ -256,7 +295,10 @@ impl<S: Store> Handler<S> {
 
     /// Fills in the cluster's defaults, and checks the specification against the cluster.
     pub(crate) fn complete_spec(&mut self, snapshot: &ClusterSnapshot, spec: &mut Spec) -> Result<(), Error> {
-        spec.protection.enabled.get_or_insert(snapshot.view.hosts.len() > 1 || spec.protection.backups > 1);
+        // Otherwise the daemon enables it when a second host has joined.
+        if snapshot.view.hosts.len() > 1 || spec.protection.backups > 1 {
+            spec.protection.enabled.get_or_insert(true);
+        }
         spec.console.get_or_insert(Console::Attach);
         spec.add_default_net();
         spec.validate_managed()?;
@@ -425,6 +467,9 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
     require_known_host(view, host)?;
     let refuse = |cause: String, hint: String| Err(wrong_state(format!("cannot remove {host}: {cause}")).hint(hint));
     let drain_hint = format!("`pollux cluster drain {host}` moves its replicas without loss");
+    if view.store_host.as_ref() == Some(host) && view.hosts.len() > 1 {
+        return refuse("it has the store".into(), drain_hint.replace("its replicas", "the store and its replicas"));
+    }
     if force {
         return if view.is_alive(host) { refuse("it is up".into(), drain_hint) } else { Ok(()) };
     }

@@ -33,7 +33,8 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
             || state.task.is_some()
             || state.backups.len() != backups.len()
             || state.pending_backup().is_some()
-            || state.phase.awaits_backup(),
+            || state.phase.awaits_backup()
+            || view.is_leaving_store_host(state),
         is_stale: view.store.fault.is_some(),
         backups: backups.into_iter().cloned().collect(),
         processes: view.hosts_in_use(state).into_iter().cloned().collect(),
@@ -54,6 +55,10 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
 
 /// Converts the condition of the store's servers, and finds the cluster hosts that run them.
 pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStatus {
+    if let Some(host) = &view.store_host {
+        let member = StoreMember { address: host.0.clone(), host: Some(host.clone()), is_up: health.fault.is_none() };
+        return StoreStatus { fault: health.fault, members: vec![member] };
+    }
     let member = |(address, is_up): (String, bool)| {
         // Hosts that share the loopback interface are not separate machines.
         let ips: Vec<_> = address

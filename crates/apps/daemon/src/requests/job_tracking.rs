@@ -97,6 +97,21 @@ impl Tracker {
         Err(self.error(&self.job.progress).hint(hint))
     }
 
+    /// Records that the drained host still has the store. Fails if further waiting is futile.
+    fn check_store_departure(&mut self, view: &ClusterView, elapsed: Duration) -> Result<bool, Error> {
+        self.blocked_for += elapsed;
+        self.job.progress = match view.store_successor() {
+            Some(successor) => format!("the store has not moved to {successor} yet"),
+            None => "the store stays: no other host is up, sound and not drained".into(),
+        };
+        if self.blocked_for <= BLOCKED_TIMEOUT {
+            return Ok(false);
+        }
+        Err(self
+            .error(&self.job.progress)
+            .hint("the daemon keeps trying; `pollux cluster store move HOST` shows the cause"))
+    }
+
     /// Records that `host` cannot publish a port of the running workload. Fails if that lasts.
     fn check_unpublished(&mut self, host: &HostName, fault: &HostFault, elapsed: Duration) -> Result<bool, Error> {
         self.unpublished_for += elapsed;
@@ -191,6 +206,9 @@ impl Tracker {
         let elapsed = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
         if let Goal::Drained(moved) = &mut self.goal {
             let host = HostName(self.job.subject.clone());
+            if view.store_host.as_ref() == Some(&host) && view.hosts.len() > 1 {
+                return self.check_store_departure(view, elapsed);
+            }
             let all: Vec<_> = snapshot
                 .records
                 .workloads

@@ -52,8 +52,15 @@ impl<S: Store> Handler<S> {
     /// them, and waits until all replicas have exited or are overdue.
     pub(crate) fn shut_down_host(&self, drain_timeout: Duration) {
         let started = Instant::now();
-        self.shared.update(|state| state.is_leaving = true);
+        self.shared.update(|state| {
+            state.is_leaving = true;
+            state.store_move_error = None;
+        });
+        self.wait_for_store_move(started, drain_timeout);
         self.wait_for_moves(started, drain_timeout);
+        // A host may have returned meanwhile.
+        self.wait_for_store_move(started, drain_timeout);
+        self.show_store_loss();
         while started.elapsed() < CLIENT_GRACE_PERIOD.min(drain_timeout)
             && gateway_connections(&self.dir).is_ok_and(|connections| connections.inbound > 0)
         {
@@ -65,6 +72,35 @@ impl<S: Store> Handler<S> {
     fn show_progress(&self, line: String) {
         tracing::info!("shutdown: {line}");
         self.shared.lock().shutdown_progress.push(line);
+    }
+
+    /// Waits while the reconcile loop can move the built-in store off this host.
+    fn wait_for_store_move(&self, started: Instant, timeout: Duration) {
+        if self.store_mover.store_host().as_ref() != Some(&self.config.name) {
+            return;
+        }
+        while let Some(host) = self.store_mover.store_host() {
+            if host != self.config.name {
+                return self.show_progress(format!("the store has moved to {host}"));
+            }
+            let snapshot = self.shared.wait_fresh_or_stale();
+            let has_failed = snapshot.error.is_some() || self.shared.lock().store_move_error.is_some();
+            let is_blocked = snapshot.view.store_successor().is_none() || has_failed || started.elapsed() >= timeout;
+            if is_blocked && self.store_mover.store_host() == Some(host) {
+                return;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn show_store_loss(&self) {
+        let state = self.shared.lock();
+        let has_peers = state.snapshot.view.hosts.len() > 1;
+        let cause = state.store_move_error.as_ref().map_or("no other host can take it".into(), Error::to_line);
+        drop(state);
+        if has_peers && self.store_mover.store_host().as_ref() == Some(&self.config.name) {
+            self.show_progress(format!("the cluster has no store until this host returns: {cause}"));
+        }
     }
 
     fn wait_for_moves(&self, started: Instant, timeout: Duration) {

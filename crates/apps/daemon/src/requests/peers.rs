@@ -102,12 +102,16 @@ fn serve_heartbeats(mut received: Heartbeat, stream: &Stream, handler: &Handler<
 }
 
 fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>) -> HandlerResult {
-    let Handler { config, dir, store, key, .. } = handler;
+    let Handler { dir, store, key, store_mover, .. } = handler;
     let to_api_error = |error: io::Error| Error::from_chain(&error);
     match request {
         Request::Membership => Ok(Some(Response::Membership(
-            members::membership_for(config, dir, store, stream.peer()).map_err(to_api_error)?,
+            members::membership_for(dir, store, &store_mover.location(), stream.peer()).map_err(to_api_error)?,
         ))),
+        Request::Store(offered) => {
+            Ok(Some(Response::Store(store_mover.exchange_access(offered.as_ref()).map_err(to_api_error)?)))
+        }
+        Request::ProbeStore { url } => store_mover.probe_target(url).map(|()| Some(Response::Ok)),
         Request::File { name, file } => {
             let record = records::get_known(store, key, name)?;
             // Disks change, so this request does not serve them.

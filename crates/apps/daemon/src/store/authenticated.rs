@@ -39,7 +39,7 @@ impl<S> Authenticated<S> {
     }
 
     /// Returns the bytes that the store has, or is to get, for `value`.
-    fn to_stored(&self, key: &str, value: &[u8]) -> Vec<u8> {
+    pub(crate) fn to_stored(&self, key: &str, value: &[u8]) -> Vec<u8> {
         match value.strip_prefix(FORGED) {
             Some(stored) => stored.to_vec(),
             None => [value, b"\n", self.key.sign(key, value).as_bytes()].concat(),

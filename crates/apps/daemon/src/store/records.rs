@@ -673,6 +673,15 @@ pub(crate) fn modify_host(store: &mut impl Store, host: &HostName, modify: impl 
     })
 }
 
+/// Records an operator's confirmation that `host` is off. The host's next report ends that.
+pub(crate) fn confirm_off(store: &mut impl Store, host: &HostName) -> Result<(), Error> {
+    let key = format!("reports/{host}");
+    if create(store, &key, &HostReport { is_confirmed_off: true, ..HostReport::default() })? {
+        return Ok(());
+    }
+    modify_record(store, &key, decode, |report| Ok((encode(&HostReport { is_confirmed_off: true, ..report })?, ())))
+}
+
 /// `modify` returns the entry's new value, and the result for the caller.
 fn modify_record<T, O>(
     store: &mut impl Store,

@@ -11,7 +11,7 @@ use crate::client::Connection;
 use crate::error::{Error, ErrorCode};
 use crate::management::{
     Applied, HostList, Job, JobState, ListenerInfo, ListenerSettings, NewToken, ProtectionRequest, RecoveryRequest,
-    TokenInfo, WebhookInfo, WebhookSettings,
+    StoreInfo, StoreMoveRequest, TokenInfo, WebhookInfo, WebhookSettings,
 };
 use crate::request::{ReplicaRequest, Response, Side, Task};
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
@@ -416,6 +416,18 @@ impl DaemonClient {
     /// Makes a local daemon serve only its Unix socket. Fails with `PermissionDenied` for a remote one.
     pub fn close_listener(&self) -> Result<(), Error> {
         self.delete("/v1/listener")
+    }
+
+    /// Where the store is, and which hosts do not respond. Fails with `PermissionDenied` for a remote daemon.
+    pub fn store(&self) -> Result<StoreInfo, Error> {
+        self.get("/v1/store")
+    }
+
+    /// Moves the store, and returns its URL. Fails with `Unreachable` if a host cannot use the target or a silent one is not
+    /// confirmed to be off, with `AlreadyExists` if the target has another cluster's store, with `WrongState` during
+    /// another move, and with `PermissionDenied` for a remote daemon.
+    pub fn move_store(&self, request: &StoreMoveRequest) -> Result<String, Error> {
+        self.transport.call(("POST", "/v1/store/move"), json_body(request)?, None)
     }
 
     /// Makes a local daemon exit. Its replicas keep running. Fails with `PermissionDenied` for a remote one.

@@ -488,11 +488,11 @@ fn copy_that_a_clone_has_refused_to_overwrite_is_set_aside() {
 }
 
 #[test]
-fn running_workload_is_protected_again_in_a_rebuilt_store() {
+fn running_workload_is_protected_again_in_an_empty_store() {
     let mut cluster = protected_cluster();
     cluster.kill_host("a");
     assert!(converges_to(&mut cluster, "b", "c"));
-    cluster.rebuild_store();
+    cluster.replace_with_empty_store();
     cluster.run_for(2);
     assert_eq!(cluster.diagnose("vm").state, State::Degraded);
     assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
@@ -501,10 +501,10 @@ fn running_workload_is_protected_again_in_a_rebuilt_store() {
 }
 
 #[test]
-fn backup_takes_over_in_a_rebuilt_store_once_all_hosts_have_reported() {
+fn backup_takes_over_in_an_empty_store_once_all_hosts_have_reported() {
     let mut cluster = protected_cluster();
     cluster.kill_host("a");
-    cluster.rebuild_store();
+    cluster.replace_with_empty_store();
     cluster.run_for(20);
     assert_eq!(cluster.primary_host("vm"), None, "`a` may have continued alone");
     cluster.start_host("a");
@@ -520,7 +520,7 @@ fn replica_that_was_left_behind_does_not_restore_its_claim() {
     cluster.host_mut("b").is_partitioned = true;
     cluster.run_for(5);
     cluster.kill_host("a");
-    cluster.rebuild_store();
+    cluster.replace_with_empty_store();
     cluster.host_mut("b").has_bad_credentials = false;
     cluster.host_mut("b").is_partitioned = false;
     cluster.start_host("a");

@@ -1,6 +1,7 @@
 //! The invariants of the simulation:
 //!
-//! - At most one primary serves a workload, unless the store went back during a failover.
+//! - At most one primary serves a workload, unless the store went back during a failover, or an operator has
+//!   confirmed that a host is off which was not.
 //! - On each disk, an acknowledged write that any copy still holds is never destroyed, unless an operator deletes the workload.
 //! - Acknowledged data is not rolled back without an operator while a copy that has it can be seen.
 //! - A workload that is called protected serves, and survives the loss of any one host: clients are served again
@@ -42,6 +43,8 @@ pub struct History {
     pub has_wrong_disks: bool,
     /// Whether the store was restored while a host could not report a later run, and may have granted a generation twice.
     pub may_be_split: bool,
+    /// Whether the store was forced away from hosts that had run the workload without the others.
+    pub may_lose_writes: bool,
     pub cold_starts: u32,
 }
 
@@ -55,6 +58,7 @@ impl Default for History {
             restores: Default::default(),
             has_wrong_disks: false,
             may_be_split: false,
+            may_lose_writes: false,
             cold_starts: Default::default(),
         }
     }
@@ -64,7 +68,7 @@ impl History {
     /// Returns `data` with one more acknowledged write.
     pub(super) fn append(&mut self, data: Data) -> Data {
         let is_newest = self.contains(data, self.acknowledged);
-        assert!(is_newest || self.may_be_split, "a primary serves without acknowledged writes");
+        assert!(is_newest || self.may_be_split || self.may_lose_writes, "a primary serves without acknowledged writes");
         let mut branch = data.branch;
         if self.branches[branch].last_write != data.writes || self.branches[branch].is_unacknowledged {
             branch = self.branches.len();
@@ -192,7 +196,7 @@ impl SimCluster {
             let image = self.any_disk(&name.0, disk).filter(|image| !image.copy.is_damaged);
             image.is_some_and(|image| history.contains(image.data, history.acknowledged))
         };
-        let is_traceless = match history.has_wrong_disks || history.may_be_split {
+        let is_traceless = match history.has_wrong_disks || history.may_be_split || history.may_lose_writes {
             // A start after a clean stop waits for no other host, so it can compare only the copies that were reported.
             true => !self.hosts.keys().any(|name| is_better(name) && self.has_reported_disk(name, disk)),
             // If a fault has destroyed the newest disk and a restore has erased its claim, no trace of it is left.

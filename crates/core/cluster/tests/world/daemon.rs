@@ -103,15 +103,21 @@ impl SimCluster {
             return;
         }
         let stored_sequence = self.store.view.reports.get(name).map_or(0, |report| report.sequence);
-        let is_restored = stored_sequence < self.hosts[name].sequence;
         // The host's own number is one behind if it has failed right after a report.
         let is_rolled_back = (1..stored_sequence.saturating_sub(1)).contains(&self.hosts[name].sequence);
         let now_ms = self.now_ms();
         let sim_host = self.hosts.get_mut(name).expect("find the host");
         let seen = seen_records(&self.store.view);
-        let has_older_record = !seen.older_than(&sim_host.seen).is_empty();
+        let evidence = StoreEvidence {
+            written_sequence: sim_host.sequence,
+            stored_sequence,
+            has_older_record: !seen.older_than(&sim_host.seen).is_empty(),
+            // The loop below repairs each record by itself.
+            lacks_saved_record: false,
+        };
+        let is_restored = evidence.age() == StoreAge::BeforeReport;
         sim_host.seen = seen;
-        if is_restored || has_older_record {
+        if evidence.age() >= StoreAge::BeforeVolumeChange {
             sim_host.restore_found_ms = Some(now_ms);
         } else if sim_host
             .reconciler

@@ -86,7 +86,8 @@ impl SimCluster {
 
     pub(super) fn sends_heartbeats(&self, name: &HostName) -> bool {
         let sim_host = &self.hosts[name];
-        sim_host.is_up && !sim_host.is_partitioned && sim_host.reconciler.is_some()
+        let is_store_cut_off = self.built_in_store.as_ref().is_some_and(|store| self.hosts[&store.host].is_partitioned);
+        sim_host.is_up && !sim_host.is_partitioned && !is_store_cut_off && sim_host.reconciler.is_some()
     }
 
     /// Returns what the probes of the daemon on `name` have found.

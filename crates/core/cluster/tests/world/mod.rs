@@ -2,7 +2,7 @@
 //! the real ones.
 //!
 //! This file has the state, the faults and the operator's commands. `replicas` models the replication protocol, `daemon`
-//! executes the reconciler's steps, `volumes` has named volumes, `host_space` their sizes,
+//! executes the reconciler's steps, `volumes` has named volumes, `host_space` their sizes, `stores` the built-in store,
 //! `half_broken` has the faults of hosts that stay up, `wrong_disks` has the faults that leave wrong data, and `checks` has the invariants.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
@@ -22,6 +22,7 @@ pub mod host_space;
 mod prng;
 mod queries;
 mod replicas;
+mod stores;
 mod volumes;
 mod wrong_disks;
 pub use checks::{Data, History};
@@ -29,6 +30,7 @@ pub use daemon::StoreLoad;
 pub use half_broken::HostTrouble;
 pub use prng::Xorshift;
 pub use replicas::{Process, Role};
+pub use stores::{BuiltInStore, Confirmation};
 pub use wrong_disks::{GenerationChange, HostSnapshot};
 
 pub const TICK: Duration = Duration::from_millis(100);
@@ -159,6 +161,8 @@ pub struct SimHost {
     sequence: u64,
     seen: SeenRecords,
     restore_found_ms: Option<u64>,
+    /// What the daemon has read before it has lost a built-in store.
+    last_reading: Option<Box<ClusterView>>,
 }
 
 /// The content of the store. The view's heartbeats, claims and indexes are derived at each tick.
@@ -185,6 +189,7 @@ pub struct SimCluster {
     pub is_store_full: bool,
     /// The hosts that run the store's members; empty if it runs elsewhere.
     pub store_hosts: Vec<HostName>,
+    pub built_in_store: Option<BuiltInStore>,
     /// Whether the next backup that wins a claim exits before it has replayed its log.
     pub interrupts_takeover: bool,
     /// The percentage of reads that are stale.
@@ -255,6 +260,7 @@ impl SimCluster {
             is_store_up: true,
             is_store_full: false,
             store_hosts: Vec::new(),
+            built_in_store: None,
             interrupts_takeover: false,
             stale_read_percent: 0,
             daemon_period: 2,
@@ -487,6 +493,7 @@ impl SimCluster {
     pub fn step(&mut self) {
         self.tick += 1;
         let before = self.process_fingerprint();
+        self.step_store();
         self.step_processes();
         let has_changed = self.process_fingerprint() != before;
         if has_changed || self.tick >= self.idle_until {
@@ -511,17 +518,11 @@ impl SimCluster {
         sim_host.is_up && !sim_host.is_partitioned && !sim_host.has(HostTrouble::DropsLargeFrames)
     }
 
-    pub fn is_store_available(&self) -> bool {
-        let members = self.store_hosts.iter().filter(|name| self.is_connected(name)).count();
-        self.is_store_up && (self.store_hosts.is_empty() || 2 * members > self.store_hosts.len())
-    }
-
     pub fn accepts_writes(&self) -> bool {
         self.is_store_available() && !self.is_store_full
     }
 
     pub fn is_daemon_connected(&self, name: &HostName) -> bool {
-        let is_running = self.hosts[name].reconciler.is_some() && !self.hosts[name].has(HostTrouble::HungDisk);
-        self.is_connected(name) && is_running && self.is_store_available()
+        self.reaches_store(name) && self.has_working_daemon(name) && self.is_store_available()
     }
 }

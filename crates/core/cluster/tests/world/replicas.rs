@@ -273,7 +273,7 @@ impl SimCluster {
         let vm = workload.0.clone();
         let secret = Secret::default();
         let claim = Claim { vm, generation: Generation(generation), holder: own.clone(), predecessor, secret };
-        if !self.is_connected(host) || !self.accepts_writes() || self.hosts[host].has_bad_credentials {
+        if !self.reaches_store(host) || !self.accepts_writes() || self.hosts[host].has_bad_credentials {
             return false;
         }
         if let Some(load) = &mut self.load {
@@ -466,7 +466,7 @@ impl SimCluster {
         }
         self.kill_process(host, workload);
         self.directory_mut(&host.0, &workload.0).exit = Some(Exit { status, reason, ..Exit::default() });
-        if self.is_connected(host) && self.accepts_writes() {
+        if self.reaches_store(host) && self.accepts_writes() {
             let _ = self.store.arbiter.retire(&workload.0, Generation(process.generation), &process.primary_holder);
         }
     }

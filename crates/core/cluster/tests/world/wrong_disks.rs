@@ -42,6 +42,14 @@ impl SimCluster {
         sim_host.volumes.clone_from(&saved.volumes);
         sim_host.sequence = saved.sequence;
         sim_host.seen.clone_from(&saved.seen);
+        // As in `restore_store`, if the store was restored first: neither it nor this host knows of a later run.
+        for (disk, history) in self.histories.iter_mut().filter(|(_, history)| history.restores > 0) {
+            let workload = workload_of(disk);
+            let last_number = saved.directories.get(&workload).map_or(0, |directory| directory.number);
+            let record = self.store.view.workloads.get(&workload).filter(|record| record.home.0 == name);
+            history.may_be_split |=
+                record.and_then(|record| record.phase.start()).is_some_and(|start| start > last_number);
+        }
         self.note_wrong_disks();
     }
 
@@ -134,9 +142,9 @@ impl SimCluster {
         }
     }
 
-    /// Replaces the store with an empty one, and runs `pollux cluster rebuild`. The first host that has a workload's
+    /// Replaces the store with an empty one, while no host is confirmed to be off. The first host that has a workload's
     /// record writes it back at once.
-    pub fn rebuild_store(&mut self) {
+    pub fn replace_with_empty_store(&mut self) {
         let mut empty = Store::default();
         empty.view.hosts = self.store.view.hosts.clone();
         for name in self.store.view.workloads.keys() {

@@ -192,7 +192,10 @@ impl Chaos<'_> {
             Fault::ReplaceHost => self.replace_host(target)?,
             Fault::StoreOutage | Fault::KillWithoutStore => testbed.store().set_available(true)?,
             Fault::FullStore => testbed.store().set_full(false)?,
-            Fault::EmptyStore => _ = testbed.run(host, &["cluster", "rebuild", "--yes"])?,
+            Fault::EmptyStore => {
+                let url = testbed.client(host).daemon().store()?.url;
+                testbed.run(host, &["cluster", "store", "move", "--force", "--yes", &url])?;
+            }
             Fault::RestoreStore => self.restore_store()?,
             _ => {}
         }

@@ -28,14 +28,14 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(125);
 /// Maximum size of a version file.
 const MAX_FILE_BYTES: u64 = MAX_VALUE_BYTES as u64 + 1024;
 /// A listing is retried when a listed file disappears, up to this many attempts.
-const MAX_LIST_ATTEMPTS: usize = 10;
+pub(super) const MAX_LIST_ATTEMPTS: usize = 10;
 
 /// Decoded versions with their inode numbers, by key and revision. Versions are immutable, so they can be
 /// cached.
 pub(super) type VersionCache = BTreeMap<(String, Revision), (u64, EntryVersion)>;
 
 /// Returns the file name for a version of `key`. It is unambiguous, because keys contain neither `~` nor `@`.
-fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
+pub(super) fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
     format!("{}@{version}", file_prefix(key))
 }
 
@@ -45,7 +45,7 @@ fn file_prefix(prefix: &str) -> String {
 }
 
 /// Parses the name of a version file into its key and revision.
-fn parse_version_file_name(name: &str) -> Option<(String, Revision)> {
+pub(super) fn parse_version_file_name(name: &str) -> Option<(String, Revision)> {
     let (key, revision) = name.rsplit_once('@')?;
     let key = key.replace('~', "/");
     let revision = revision.parse().ok()?;
@@ -58,7 +58,12 @@ type Versions = BTreeMap<String, BTreeMap<Revision, u64>>;
 
 impl DirectoryStore {
     fn versions(&self, prefix: &str) -> Result<Versions, DirectoryError> {
-        self.check_store_id()?;
+        self.check_marker()?;
+        self.list_versions(prefix)
+    }
+
+    /// Like [`Self::versions`], also for a store that is not active.
+    pub(super) fn list_versions(&self, prefix: &str) -> Result<Versions, DirectoryError> {
         let mut versions = Versions::new();
         for (name, inode) in self.list_files(&file_prefix(prefix))? {
             if let Some((key, revision)) = parse_version_file_name(&name).filter(|(key, _)| key.starts_with(prefix)) {
@@ -71,7 +76,7 @@ impl DirectoryStore {
     /// Returns a hash of the names and inode numbers of the version files under `prefix`. Every daemon polls this, so it
     /// does not parse the names.
     fn revision(&self, prefix: &str) -> Result<StoreRevision, DirectoryError> {
-        self.check_store_id()?;
+        self.check_marker()?;
         let mut sum = 0_u64;
         self.visit_files(&file_prefix(prefix), &mut |name, inode| {
             if name.last().is_some_and(u8::is_ascii_digit) && name.contains(&b'@') {
@@ -83,7 +88,7 @@ impl DirectoryStore {
         Ok(StoreRevision(sum))
     }
 
-    fn read_version(&self, key: &str, revision: Revision) -> Result<Option<EntryVersion>, DirectoryError> {
+    pub(super) fn read_version(&self, key: &str, revision: Revision) -> Result<Option<EntryVersion>, DirectoryError> {
         let name = version_file_name(key, revision.0);
         match self.read_version_file(&name)? {
             Some(version) if (version.key.as_str(), version.revision) != (key, revision) => {
@@ -119,7 +124,7 @@ impl DirectoryStore {
         Err(self.contention_error())
     }
 
-    fn contention_error(&self) -> DirectoryError {
+    pub(super) fn contention_error(&self) -> DirectoryError {
         let source = io::Error::new(ErrorKind::TimedOut, "files change faster than they can be read");
         DirectoryError::Io { path: self.path.clone(), source }
     }
@@ -163,6 +168,7 @@ impl DirectoryStore {
             self.unlink(&name)?;
             return Err(self.conflict_error(key));
         }
+        self.check_marker()?;
         self.sync_directory()?;
         self.prune_versions(key, revision);
         Ok(WriteOutcome::Committed(revision))

@@ -4,6 +4,7 @@
 
 use super::*;
 use pollux_arbiter::Secret;
+use pollux_arbiter::relocation::{Move, MoveError};
 
 /// Returns a claim whose previous generation has the same holder.
 fn claim(holder: &str, generation: u64) -> Claim {
@@ -266,15 +267,21 @@ fn directory_passes_kv_conformance() {
 }
 
 #[test]
-fn rebuilt_store_at_the_same_path_is_followed() {
+fn replaced_store_at_the_same_path_is_followed() {
     let parent = tempfile::tempdir().expect("create a temporary directory");
     let path = parent.path().join("store");
     let store = init_and_open(&path);
     std::fs::remove_dir_all(&path).expect("remove the directory");
     let new = init_and_open(&path);
     assert!(store.record_claim(&claim("a", 1)).is_err(), "a store with another ID decides nothing");
-    new.adopt_id(store.id()).expect("adopt the ID");
+    let replace = |id| {
+        let to = pollux_arbiter::Location { epoch: pollux_arbiter::Epoch(1 << 32), url: String::new() };
+        let request = Move { id, to, attempt: 0 };
+        let content = pollux_arbiter::relocation::reserve_replacement(&mut new.clone(), Vec::new(), &request)?;
+        pollux_arbiter::relocation::replace(&mut new.clone(), &content, &request)
+    };
+    replace(store.id()).expect("replace the lost store");
     assert_eq!(store.record_claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
     assert_eq!(new.newest("vm").expect("read the newest claim"), Some(claim("a", 1)));
-    assert!(matches!(new.adopt_id(ArbiterId([1; 16])), Err(DirectoryError::InUse { .. })));
+    assert!(matches!(replace(ArbiterId([1; 16])), Err(MoveError::TargetInUse)));
 }

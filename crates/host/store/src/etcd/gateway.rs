@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -305,6 +305,14 @@ impl Gateway {
         value.parse::<f64>().ok().map(|bytes| bytes as u64)
     }
 
+    /// Asks one member after another for how long its process has run, beginning with the one that responded last. Leaves
+    /// out those that do not say.
+    pub(super) fn uptimes(&self) -> impl Iterator<Item = Duration> {
+        let count = self.shared.members.len();
+        let first = self.shared.preferred.load(Ordering::Relaxed);
+        (0..count).filter_map(move |offset| self.shared.uptime((first + offset) % count))
+    }
+
     /// Waits until a key in `key..end` changes after `last_revision`, or until `timeout`. Watches the member that
     /// responded last. Returns the revision for the next wait.
     pub(super) fn wait(
@@ -431,6 +439,20 @@ impl Members {
     fn get(&self, index: usize, path: &str, timeout: Duration) -> Result<Vec<u8>, String> {
         let request = self.agent().get(self.url(index, path)).config().timeout_global(Some(timeout)).build();
         request.call().and_then(|mut response| response.body_mut().read_to_vec()).map_err(|error| error.to_string())
+    }
+
+    /// Both times are from the member's own clock. The result is never too long, and at most two seconds too short.
+    fn uptime(&self, index: usize) -> Option<Duration> {
+        let request =
+            self.agent().get(self.url(index, "metrics")).config().timeout_global(Some(STATUS_TIMEOUT)).build();
+        let mut response = request.call().ok()?;
+        let now = httpdate::parse_http_date(response.headers().get("date")?.to_str().ok()?).ok()?;
+        let metrics = response.body_mut().read_to_string().ok()?;
+        let started = metrics.lines().find_map(|line| line.strip_prefix("process_start_time_seconds "))?;
+        let started = Duration::try_from_secs_f64(started.parse().ok()?).ok()?;
+        // The start is derived from the time of the boot, which the kernel rounds down to seconds (proc_stat(5)).
+        let latest_start = started.saturating_add(Duration::from_secs(1));
+        Some(now.duration_since(SystemTime::UNIX_EPOCH).ok()?.saturating_sub(latest_start))
     }
 
     fn request(&self, index: usize, path: &str, timeout: Duration) -> ureq::RequestBuilder<ureq::typestate::WithBody> {

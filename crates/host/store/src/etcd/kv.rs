@@ -32,7 +32,7 @@ struct Listing {
 }
 
 impl EtcdStore {
-    fn parse_entry(&self, found: &KeyValue) -> Result<(Entry, EntryVersion), EtcdError> {
+    pub(super) fn parse_entry(&self, found: &KeyValue) -> Result<(Entry, EntryVersion), EtcdError> {
         let key = String::from_utf8_lossy(&found.key).into_owned();
         let version = EntryVersion::decode(&found.value).map_err(|reason| self.unreadable_error(&key, reason))?;
         let entry = version.entry().filter(|entry| self.key(&format!("entries/{}", entry.key)) == key);

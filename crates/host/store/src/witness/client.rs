@@ -5,18 +5,21 @@
 //! carries a writer ID. An idle connection may have been closed, so a request that fails on it is retried once on a new
 //! connection.
 
-use super::message::{MAX_RESPONSE_BYTES, PREAMBLE, Request, Response, receive, send};
+use super::message::{MAX_RESPONSE_BYTES, PREAMBLE, Request, Response, WireChange, receive, send};
 use super::server::{MAX_WAIT, ReadWrite};
 use crate::random::random_bytes;
 use pollux_arbiter::kv::{
     ABSENT_KEY, Entry, EntryError, KvStore, Revision, StoreHealth, StoreRevision, WriteOutcome, validate_entry,
     validate_key,
 };
-use pollux_arbiter::{Arbiter, ArbiterId, Claim, ClaimError, Decision, decode, encode};
+use pollux_arbiter::relocation::{Change, Item, Movable};
+use pollux_arbiter::{
+    Arbiter, ArbiterId, Claim, ClaimError, Decision, Marker, decode, decode_marker, encode, encode_marker,
+};
 use pollux_types::{Generation, Hint};
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -95,6 +98,9 @@ pub enum WitnessError {
         /// The ID when the store was opened.
         expected: ArbiterId,
     },
+    /// The store has moved away, or is still moving here.
+    #[error("the store of witness {address} {}", marker.state)]
+    Inactive { address: String, marker: Marker },
     /// The witness reported an error. The outcome is unknown.
     #[error("witness {address} reported an error: {reason}")]
     Server {
@@ -116,16 +122,16 @@ impl Hint for WitnessError {
             Self::Unreachable { source, .. } => {
                 let refusal = source.get_ref().and_then(|cause| cause.downcast_ref::<pollux_trust::ConnectError>());
                 let hint = refusal.and_then(Hint::hint);
-                Some(hint.unwrap_or_else(|| "check that `pollux serve witness` is running there".into()))
+                Some(hint.unwrap_or_else(|| format!("check that the witness runs there; {}", crate::LOST_STORE_HINT)))
             }
-            Self::IdMismatch { .. } => Some("if the old store is lost, run `pollux cluster rebuild`".into()),
+            Self::IdMismatch { .. } => Some(crate::LOST_STORE_HINT.into()),
             _ => None,
         }
     }
 }
 
 impl WitnessClient {
-    /// Connects to the witness at `address` (`HOST:PORT`).
+    /// Connects to the witness at `address`; see [`pollux_api::shared_port::connect`].
     ///
     /// Fails with `Unreachable` if the connection or the handshake fails, or if the server is not a witness of a
     /// compatible version.
@@ -149,14 +155,7 @@ impl WitnessClient {
     }
 
     fn connect(&self) -> io::Result<(Connection, ArbiterId)> {
-        let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name has no address");
-        for address in self.address.to_socket_addrs()? {
-            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-                Ok(socket) => return self.exchange_preamble(socket),
-                Err(error) => last_error = error,
-            }
-        }
-        Err(last_error)
+        self.exchange_preamble(pollux_api::shared_port::connect(&self.address, CONNECT_TIMEOUT)?)
     }
 
     fn exchange_preamble(&self, socket: TcpStream) -> io::Result<(Connection, ArbiterId)> {
@@ -207,6 +206,9 @@ impl WitnessClient {
         self.connection = Mutex::new(Some(connection));
         match response {
             Response::Error(reason) => Err(WitnessError::Server { address: self.address.clone(), reason }),
+            Response::Inactive(marker) => {
+                Err(WitnessError::Inactive { address: self.address.clone(), marker: self.parse_marker(&marker)? })
+            }
             response => Ok(response),
         }
     }
@@ -218,13 +220,21 @@ impl WitnessClient {
     fn parse_claim(&self, response: Response) -> Result<Option<Claim>, WitnessError> {
         let Response::Claim(bytes) = response else { return Err(self.unexpected_response()) };
         let claim = bytes.map(|bytes| decode(&bytes)).transpose();
-        claim.map_err(|source| WitnessError::InvalidClaim { address: self.address.clone(), source })
+        claim.map_err(|source| self.invalid_claim_error(source))
     }
 
-    /// Gives the store the ID of one that was lost. Fails if it has another ID, and any claim or entry.
-    pub fn adopt_id(mut self, id: ArbiterId) -> Result<(), WitnessError> {
-        match self.call(&Request::AdoptId(id.0))? {
-            Response::Done => Ok(()),
+    fn parse_marker(&self, bytes: &[u8]) -> Result<Marker, WitnessError> {
+        decode_marker(bytes).map_err(|source| self.invalid_claim_error(source))
+    }
+
+    fn invalid_claim_error(&self, source: ClaimError) -> WitnessError {
+        WitnessError::InvalidClaim { address: self.address.clone(), source }
+    }
+
+    /// Returns how long the witness has served its current files.
+    pub(crate) fn uptime(&mut self) -> Result<Duration, WitnessError> {
+        match self.call(&Request::Uptime)? {
+            Response::Uptime { ms } => Ok(Duration::from_millis(ms)),
             _ => Err(self.unexpected_response()),
         }
     }
@@ -283,6 +293,36 @@ impl Arbiter for WitnessClient {
             Response::Done => Ok(()),
             _ => Err(self.unexpected_response()),
         }
+    }
+}
+
+impl Movable for WitnessClient {
+    type Error = WitnessError;
+
+    fn marker(&mut self) -> Result<Option<Marker>, WitnessError> {
+        let Response::Marker(marker) = self.call(&Request::Marker)? else { return Err(self.unexpected_response()) };
+        marker.map(|bytes| self.parse_marker(&bytes)).transpose()
+    }
+
+    fn write(&mut self, expected: Option<&Marker>, change: Change<'_>, new: &Marker) -> Result<bool, WitnessError> {
+        let change = match change {
+            Change::None => WireChange::None,
+            Change::Clear => WireChange::Clear,
+            Change::Add(items) => WireChange::Add(items.iter().map(Into::into).collect()),
+        };
+        match self.call(&Request::Write { expected: expected.map(encode_marker), change, new: encode_marker(new) })? {
+            Response::Done => {
+                self.id = new.id;
+                Ok(true)
+            }
+            Response::Refused => Ok(false),
+            _ => Err(self.unexpected_response()),
+        }
+    }
+
+    fn export(&mut self) -> Result<Vec<Item>, WitnessError> {
+        let Response::Items(items) = self.call(&Request::Export)? else { return Err(self.unexpected_response()) };
+        items.into_iter().map(|item| item.try_into().map_err(|source| self.invalid_claim_error(source))).collect()
     }
 }
 

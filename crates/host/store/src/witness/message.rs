@@ -7,13 +7,15 @@
 //! parsed by `pollux_arbiter::decode`, and names are validated before they reach the file system.
 
 use pollux_arbiter::kv::{Entry, MAX_VALUE_BYTES, Revision};
+use pollux_arbiter::relocation::Item;
+use pollux_arbiter::{ClaimError, decode, encode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 
 /// The first bytes in each direction. The last byte is the protocol version.
-pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x06";
-/// Large enough for the old and new value of an entry, and their keys.
+pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x07";
+/// Large enough for the old and new value of an entry with their keys, and for a batch of a move with its markers.
 pub const MAX_REQUEST_BYTES: usize = 2 * MAX_VALUE_BYTES + 4096;
 /// Large enough for a thousand entries of maximum size.
 pub const MAX_RESPONSE_BYTES: usize = 1000 * MAX_VALUE_BYTES;
@@ -36,6 +38,45 @@ impl From<WireEntry> for Entry {
     fn from(WireEntry { key, value, revision }: WireEntry) -> Self {
         Self { key, value, revision: Revision(revision) }
     }
+}
+
+/// The wire form of an [`Item`].
+#[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
+pub(super) enum WireItem {
+    /// A claim in its storage encoding.
+    Claim(Vec<u8>),
+    Entry {
+        key: String,
+        value: Vec<u8>,
+    },
+}
+
+impl From<&Item> for WireItem {
+    fn from(item: &Item) -> Self {
+        match item {
+            Item::Claim(claim) => Self::Claim(encode(claim)),
+            Item::Entry { key, value } => Self::Entry { key: key.clone(), value: value.clone() },
+        }
+    }
+}
+
+impl TryFrom<WireItem> for Item {
+    type Error = ClaimError;
+
+    fn try_from(item: WireItem) -> Result<Self, ClaimError> {
+        match item {
+            WireItem::Claim(bytes) => decode(&bytes).map(Self::Claim),
+            WireItem::Entry { key, value } => Ok(Self::Entry { key, value }),
+        }
+    }
+}
+
+/// The wire form of a [`pollux_arbiter::relocation::Change`].
+#[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
+pub(super) enum WireChange {
+    None,
+    Add(Vec<WireItem>),
+    Clear,
 }
 
 /// A request to the witness. Every request may be retried.
@@ -79,10 +120,20 @@ pub(super) enum Request {
     Probe {
         vm: String,
     },
-    /// Gives an empty store this ID.
-    AdoptId([u8; 16]),
     /// Returns the bytes, which shows that the path carries full frames in both directions.
     Echo(Vec<u8>),
+    /// Returns `Uptime`.
+    Uptime,
+    /// Returns `Marker`. This request and the next two also work while the store is not active.
+    Marker,
+    /// Returns `Done`, or `Refused` if the marker is not `expected`. Both markers are in their storage encoding.
+    Write {
+        expected: Option<Vec<u8>>,
+        change: WireChange,
+        new: Vec<u8>,
+    },
+    /// Returns `Items`.
+    Export,
 }
 
 /// A response from the witness.
@@ -112,6 +163,14 @@ pub(super) enum Response {
     },
     Refused,
     Echo(Vec<u8>),
+    /// How long the witness has served these files.
+    Uptime {
+        ms: u64,
+    },
+    Marker(Option<Vec<u8>>),
+    Items(Vec<WireItem>),
+    /// The request failed, because the store has this marker. The outcome of a write is unknown.
+    Inactive(Vec<u8>),
 }
 
 /// Writes a frame.

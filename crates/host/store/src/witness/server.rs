@@ -7,15 +7,15 @@
 //! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`] authenticates
 //! clients, and [`super::message`] defines the protocol.
 
-use super::grace::GracePeriod;
-use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, receive, send};
+use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, WireChange, receive, send};
 use crate::directory::{DirectoryError, DirectoryStore};
 use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
-use pollux_arbiter::{Arbiter, ArbiterId, Decision, decode, encode, validate_name};
+use pollux_arbiter::relocation::{Change, Item, Movable};
+use pollux_arbiter::{Arbiter, Decision, decode, decode_marker, encode, encode_marker, validate_name};
 use pollux_trust::ConnectionLimit;
 use pollux_types::{Generation, Hint};
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,27 +62,32 @@ impl Acceptor for PlainAcceptor {
     }
 }
 
-/// Serves `store` to the clients that `acceptor` admits, until the process exits.
+/// Serves `store` to the clients that `accept` returns and `acceptor` admits, until the process exits.
 ///
-/// Fails only at the start, if the store's ID file cannot be examined or the sweeper thread cannot be started.
-pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
-    let grace = GracePeriod::start(store, Instant::now())?;
+/// Fails only at the start, if the sweeper thread cannot be started.
+pub fn serve(
+    accept: impl Fn() -> io::Result<(TcpStream, SocketAddr)>,
+    store: &DirectoryStore,
+    acceptor: Arc<dyn Acceptor>,
+) -> io::Result<()> {
+    let started_at = Instant::now();
     let sweeper_store = store.clone();
     std::thread::Builder::new().name("sweeper".into()).spawn(move || {
-        grace.finish(&sweeper_store, Instant::now());
         loop {
-            if let Err(error) = sweeper_store.sweep() {
-                tracing::warn!(error = %error.to_line(), "cannot sweep the store");
+            match sweeper_store.sweep() {
+                Ok(_) | Err(DirectoryError::NotInitialized { .. } | DirectoryError::Inactive { .. }) => {}
+                Err(error) => tracing::warn!(error = %error.to_line(), "cannot sweep the store"),
             }
             std::thread::sleep(SWEEP_INTERVAL);
         }
     })?;
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
-        let (stream, peer) = match listener.accept() {
+        let (stream, peer) = match accept() {
             Ok(accepted) => accepted,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
             Err(error) => {
-                // Aborted connections and descriptor exhaustion are both transient.
+                // A lack of descriptors is transient.
                 tracing::warn!(%error, "cannot accept a connection");
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
@@ -96,7 +101,7 @@ pub fn serve(listener: &TcpListener, store: &DirectoryStore, acceptor: Arc<dyn A
         let mut store = store.clone();
         let spawned = std::thread::Builder::new().name("witness".into()).spawn(move || {
             let _permit = permit;
-            if let Err(error) = serve_connection(stream, &*acceptor, &mut store, grace) {
+            if let Err(error) = serve_connection(stream, &*acceptor, &mut store, started_at) {
                 tracing::debug!(%peer, %error, "connection closed");
             }
         });
@@ -111,7 +116,7 @@ fn serve_connection(
     stream: TcpStream,
     acceptor: &dyn Acceptor,
     store: &mut DirectoryStore,
-    grace: GracePeriod,
+    started_at: Instant,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
@@ -132,12 +137,17 @@ fn serve_connection(
         if accepted_at.elapsed() >= acceptor.session_lifetime() {
             return Ok(());
         }
-        let response = response(store, request, grace).unwrap_or_else(|error| {
-            tracing::warn!(error = %error.to_line(), "request failed");
-            Response::Error(error.to_line())
-        });
+        let response = response(store, request, started_at).unwrap_or_else(error_response);
         send(&mut stream, &response)?;
     }
+}
+
+fn error_response(error: DirectoryError) -> Response {
+    if let DirectoryError::Inactive { marker, .. } = error {
+        return Response::Inactive(encode_marker(&marker));
+    }
+    tracing::warn!(error = %error.to_line(), "request failed");
+    Response::Error(error.to_line())
 }
 
 /// Handles one encoded request, which may be arbitrary bytes. For fuzzing.
@@ -150,21 +160,17 @@ pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Res
     if let Request::Wait { .. } = request {
         return Ok(Vec::new());
     }
-    let response =
-        response(store, request, GracePeriod::default()).unwrap_or_else(|error| Response::Error(error.to_line()));
+    let response = response(store, request, Instant::now()).unwrap_or_else(error_response);
     let mut bytes = Vec::new();
     send(&mut bytes, &response)?;
     Ok(bytes)
 }
 
-fn response(store: &mut DirectoryStore, request: Request, grace: GracePeriod) -> Result<Response, DirectoryError> {
+fn response(store: &mut DirectoryStore, request: Request, started_at: Instant) -> Result<Response, DirectoryError> {
     let claim_response = |found: Option<_>| Response::Claim(found.map(|claim_response| encode(&claim_response)));
     Ok(match request {
         Request::Claim(bytes) => {
             let requested = decode(&bytes).map_err(DirectoryError::InvalidClaim)?;
-            if grace.defers(&requested, Instant::now()) {
-                return Ok(Response::Error("its store was restored, and it decides no takeover yet".into()));
-            }
             match store.record_claim(&requested)? {
                 Decision::Won => Response::Won,
                 Decision::Lost { holder } => Response::Lost { holder },
@@ -202,10 +208,24 @@ fn response(store: &mut DirectoryStore, request: Request, grace: GracePeriod) ->
             Response::Done
         }
         Request::Echo(bytes) => Response::Echo(bytes),
-        Request::AdoptId(id) => {
-            store.adopt_id(ArbiterId(id))?;
-            Response::Done
+        Request::Uptime => Response::Uptime { ms: store.uptime()?.min(started_at.elapsed()).as_millis() as u64 },
+        Request::Marker => Response::Marker(store.marker()?.as_ref().map(encode_marker)),
+        Request::Write { expected, change, new } => {
+            let expected = expected.as_deref().map(decode_marker).transpose().map_err(DirectoryError::InvalidClaim)?;
+            let new = decode_marker(&new).map_err(DirectoryError::InvalidClaim)?;
+            let items: Vec<Item>;
+            let change = match change {
+                WireChange::None => Change::None,
+                WireChange::Clear => Change::Clear,
+                WireChange::Add(added) => {
+                    let decoded = added.into_iter().map(Item::try_from).collect::<Result<_, _>>();
+                    items = decoded.map_err(DirectoryError::InvalidClaim)?;
+                    Change::Add(&items)
+                }
+            };
+            if store.write(expected.as_ref(), change, &new)? { Response::Done } else { Response::Refused }
         }
+        Request::Export => Response::Items(store.export()?.iter().map(Into::into).collect()),
     })
 }
 

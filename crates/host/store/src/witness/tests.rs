@@ -57,7 +57,7 @@ fn spawn_witness(directory: &std::path::Path, acceptor: Arc<dyn Acceptor>) -> St
     let directory = DirectoryStore::open(directory).expect("open the store");
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let address = listener.local_addr().expect("get the local address").to_string();
-    std::thread::spawn(move || serve(&listener, &directory, acceptor));
+    std::thread::spawn(move || serve(|| listener.accept(), &directory, acceptor));
     address
 }
 

@@ -5,11 +5,13 @@
 //! may hang on a dead server, so the thread reports results as events. The protocol treats a missing result as
 //! "unreachable", and waits.
 
+use crate::election::grace::Grace;
 use crate::hints::error_line;
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
+use pollux_store::ClusterStore;
 use pollux_types::Generation;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
@@ -28,6 +30,7 @@ pub(crate) struct Claimant {
     pub known_holders: Arc<Mutex<Vec<(Generation, String)>>>,
     /// See [`Claimant::set_successor`]. Shared between clones.
     pub successor: Arc<Mutex<Option<String>>>,
+    pub(super) grace: Grace,
 }
 
 impl Claimant {
@@ -75,10 +78,7 @@ impl Claimant {
     }
 
     /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
-    pub(crate) fn spawn<A>(self, mut arbiter: A, events: EventSender) -> io::Result<Sender<Generation>>
-    where
-        A: Arbiter<Error: std::error::Error> + Send + 'static,
-    {
+    pub(crate) fn spawn(self, mut arbiter: ClusterStore, events: EventSender) -> io::Result<Sender<Generation>> {
         let (claims, inbox) = channel::<Generation>();
         std::thread::Builder::new().name("arbiter".into()).spawn(move || {
             while let Ok(generation) = inbox.recv() {
@@ -95,16 +95,17 @@ impl Claimant {
         Ok(claims)
     }
 
-    fn try_claim(
-        &self,
-        arbiter: &mut impl Arbiter<Error: std::error::Error + 'static>,
-        generation: Generation,
-    ) -> ClaimResult {
+    fn try_claim(&self, arbiter: &mut ClusterStore, generation: Generation) -> ClaimResult {
         let Some(claim) = self.build_claim(generation) else {
             tracing::error!(%generation, "cannot claim the generation: the previous primary is unknown");
             return ClaimResult::Unreachable;
         };
-        match arbiter.claim(&claim) {
+        let decision = match self.grace.defers(arbiter, &claim) {
+            Ok(true) => return ClaimResult::Unreachable,
+            Ok(false) => arbiter.claim(&claim),
+            Err(error) => Err(error),
+        };
+        match decision {
             Ok(Decision::Won) => ClaimResult::Won,
             Ok(Decision::Lost { holder }) => {
                 ClaimResult::lost_to(&holder, claim.predecessor.as_deref(), self.successor().as_deref())
@@ -121,21 +122,24 @@ impl Claimant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_arbiter::MemoryArbiter;
+    use pollux_store::StoreUrl;
     use std::time::Duration;
 
     #[test]
     fn claimant_wins_only_consecutive_generations() {
-        let mut arbiter = MemoryArbiter::default();
+        let directory = tempfile::tempdir().unwrap();
+        let url = StoreUrl::Directory(directory.path().into());
+        url.init(&Default::default()).unwrap();
+        let mut arbiter = ClusterStore::open(&url, &Default::default(), None).unwrap();
         let vm = "vm".to_owned();
         let holder = "a".to_owned();
         let secret = Secret([1; 32]);
         let first =
             Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
-        assert_eq!(arbiter.claim(&first), Ok(Decision::Won));
+        assert_eq!(arbiter.claim(&first).unwrap(), Decision::Won);
         let known_holders = Arc::new(Mutex::new(vec![(Generation(1), holder.clone())]));
         let (events, results) = pollux_io::events::inbox();
-        let claims = Claimant { vm, holder, secret, known_holders, successor: Arc::default() }
+        let claims = Claimant { vm, holder, secret, known_holders, successor: Arc::default(), grace: Grace::default() }
             .spawn(arbiter, events)
             .expect("spawn the thread");
         let request = |generation| {

@@ -17,9 +17,8 @@ use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabeledImage, Labeler};
+use pollux_store::ClusterStore;
 use pollux_store::random::random_bytes;
-use pollux_store::{AnyStore, StoreUrl};
-use pollux_trust::Policy;
 use pollux_types::Generation;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -27,12 +26,11 @@ use std::sync::{Arc, Mutex};
 /// This process's election state for one workload.
 #[derive(Clone, Debug)]
 pub(crate) struct ElectionState {
-    pub(crate) arbiter: AnyStore,
+    pub(crate) arbiter: ClusterStore,
     /// The generation that this process starts in, or joins.
     pub(crate) generation: Generation,
     pub(crate) secret: Secret,
     name: String,
-    store: StoreUrl,
     /// The name of this process.
     holder: String,
     /// The holder of `generation`.
@@ -43,8 +41,8 @@ pub(crate) struct ElectionState {
 
 impl ElectionState {
     /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
-    pub(crate) fn find(store: &StoreUrl, policy: &Policy, name: &str, holder: String) -> Result<Self> {
-        let mut arbiter = store.open(policy)?;
+    pub(crate) fn find(mut arbiter: ClusterStore, name: &str, holder: String) -> Result<Self> {
+        let store = arbiter.url();
         let newest = arbiter.latest_claim(name)?;
         let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held_error| {
             Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held_error}")).hint(format!(
@@ -55,17 +53,15 @@ impl ElectionState {
         let primary = holder.clone();
         let predecessor = newest.map(|claim| claim.holder);
         let name = name.into();
-        let store = store.clone();
-        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor })
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, holder, primary, predecessor })
     }
 
     /// Creates the state for a backup whose primary has authenticated as `greet`.
-    pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, greet: &Greet) -> Result<Self> {
+    pub(crate) fn for_backup(arbiter: ClusterStore, holder: String, greet: &Greet) -> Result<Self> {
         let name = greet.vm.clone();
         let primary = greet.holder.clone();
         let generation = greet.generation;
-        let store = store.clone();
-        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor: None })
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, holder, primary, predecessor: None })
     }
 
     /// Claims the generation that [`ElectionState::find`] has found.
@@ -95,12 +91,20 @@ impl ElectionState {
         let vm = self.name.clone();
         let holder = self.holder.clone();
         let known_holders = Arc::new(Mutex::new(vec![(self.generation, self.primary.clone())]));
-        Claimant { vm, holder, secret: self.secret, known_holders, successor: Arc::default() }
+        Claimant {
+            vm,
+            holder,
+            secret: self.secret,
+            known_holders,
+            successor: Arc::default(),
+            grace: Default::default(),
+        }
     }
 
     /// Records that the workload has stopped, if this process holds `generation`.
     pub(crate) fn retire(&mut self, generation: Generation) {
-        let Self { name, store, .. } = self;
+        let name = &self.name;
+        let store = self.arbiter.url();
         if let Err(error) = self.arbiter.retire(name, generation, &self.holder) {
             tracing::warn!(
                 error = %error_line(&error),
@@ -142,7 +146,7 @@ impl ElectionState {
             }
             images.push(LabeledImage { path, lineage: version.lineage });
         }
-        let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
+        let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.arbiter.url());
         Labeler::spawn(images, label, branch).context("cannot spawn the labeler thread")
     }
 }
@@ -179,13 +183,16 @@ fn random_secret() -> Result<Secret> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_store::StoreUrl;
+    use pollux_trust::Policy;
 
     #[test]
     fn only_holder_retires_generation() {
         let directory = tempfile::tempdir().unwrap();
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
-        let find = |holder: &str| ElectionState::find(&store, &Policy::default(), "vm", holder.into());
+        let store = ClusterStore::open(&store, &Policy::default(), None).unwrap();
+        let find = |holder: &str| ElectionState::find(store.clone(), "vm", holder.into());
         let mut first = find("a").unwrap();
         let mut second = find("b").unwrap();
         assert_eq!(first.acquire().unwrap(), Decision::Won);

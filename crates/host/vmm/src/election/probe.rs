@@ -13,7 +13,7 @@ use crate::election::arbiter::Claimant;
 use crate::hints::error_line;
 use pollux_api::{Role, StoreFault};
 use pollux_arbiter::{Arbiter, Decision};
-use pollux_store::AnyStore;
+use pollux_store::ClusterStore;
 use pollux_types::Generation;
 use std::io;
 use std::mem::discriminant;
@@ -58,7 +58,7 @@ impl ProbeResult {
 /// A handle to the probe of one replica. Clones share the results.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreProbe {
-    store: AnyStore,
+    store: ClusterStore,
     claimant: Claimant,
     result: Arc<Mutex<ProbeResult>>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct StoreProbe {
 impl StoreProbe {
     /// Starts to probe. `state` returns the replica's role and generation.
     pub(crate) fn spawn(
-        store: AnyStore,
+        store: ClusterStore,
         claimant: Claimant,
         state: impl Fn() -> (Role, Generation) + Send + 'static,
     ) -> io::Result<Self> {
@@ -81,7 +81,7 @@ impl StoreProbe {
                 if role != Role::Starting && generation != removed_in && probe.remove_old_claims(generation) {
                     removed_in = generation;
                 }
-                std::thread::sleep(pause);
+                probe.claimant.grace.sleep(pause);
             }
         })?;
         Ok(handle)
@@ -126,9 +126,12 @@ impl StoreProbe {
         result.inspect_err(|error| tracing::warn!(error = %error_line(error), "cannot delete old claims")).is_ok()
     }
 
-    /// Returns why the last probe has failed, or that the current one hangs.
+    /// Returns why the last probe has failed, that the current one hangs, or that a claim is deferred.
     pub(crate) fn fault(&self) -> Option<StoreFault> {
         let result = self.result();
+        if result.fault != Some(StoreFault::ClaimMissing) && self.claimant.grace.is_deferred() {
+            return Some(StoreFault::ClaimDeferred);
+        }
         let is_hung = result.running_since.is_some_and(|since| since.elapsed() > PROBE_TIMEOUT);
         let timeout = || StoreFault::Unusable(format!("it has not responded for {PROBE_TIMEOUT:?}"));
         result.fault.clone().or_else(|| is_hung.then(timeout))
@@ -143,12 +146,14 @@ impl StoreProbe {
     }
 
     /// Writes the claim of this replica's `generation` into a store that has lost it; see [`Arbiter::restore`].
+    /// A deferred claim may then follow it.
     pub(crate) fn restore_claim(mut self, generation: Generation, placeholder: &str) -> Result<(), String> {
         pollux_arbiter::validate_name(placeholder).map_err(|error| error.to_string())?;
         let lost = self.claimant.current_claim(generation);
         match self.store.restore(&lost, placeholder).map_err(|error| error_line(&error))? {
             Decision::Won => {
-                tracing::warn!(generation = %lost.generation, "wrote the claim again, which the store had lost");
+                tracing::warn!(generation = %lost.generation, "the store has the claim, and no host a later one");
+                self.claimant.grace.confirm(lost.generation);
                 self.result().fault.take_if(|fault| *fault == StoreFault::ClaimMissing);
                 Ok(())
             }

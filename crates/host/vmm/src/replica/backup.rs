@@ -20,7 +20,7 @@ use pollux_io::clock;
 use pollux_machine::MemorySource;
 use pollux_protocol::{Backup, Strategy};
 use pollux_replica::{HostIo, PeerId, Replicator, Standby};
-use pollux_store::{AnyStore, StoreUrl};
+use pollux_store::{ClusterStore, StoreUrl};
 use std::time::Duration;
 
 /// How often a waiting backup checks for a stop request.
@@ -41,9 +41,8 @@ pub(crate) fn join(
     context: &mut ReplicaContext,
     listen: &str,
 ) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
-    let store = context.host.store.clone().context("cannot start a backup without a store")?;
     let (socket, address) = ListenSocket::bind(listen, &context.host)?;
-    let arbiter = store.open(&context.host.policy)?;
+    let arbiter = context.host.open_store()?.context("cannot start a backup without a store")?;
     context.open_console()?;
     let lookup_store = arbiter.clone();
     let spare_links = context.io.exchange.spare_links.clone();
@@ -65,7 +64,7 @@ pub(crate) fn join(
         }
         let Some(AuthenticatedPeer { address, session }) = listener.next_peer(POLL_INTERVAL) else { continue };
         listener.set_busy(true);
-        match receive(context, &store, session) {
+        match receive(context, &arbiter.url(), session) {
             Ok(received) => {
                 context.io.status.lock().peer = Some(address.to_string());
                 break received;
@@ -76,7 +75,7 @@ pub(crate) fn join(
             }
         }
     };
-    let claim = ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.greet)?;
+    let claim = ElectionState::for_backup(arbiter, context.host.new_process_name(), &received.session.greet)?;
     let replicator = start_replay(context, received, &claim)?;
     tracing::info!(name = context.spec.name, generation = %claim.generation, "joining as the backup");
     Ok(Some((replicator, claim)))
@@ -147,7 +146,7 @@ fn start_replay(
 
 /// Looks up in the store who won the election that the peer claims to have won, and the winner's secret.
 /// `pollux_protocol::pairing` evaluates the result.
-fn lookup_claim(greet: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
+fn lookup_claim(greet: &Greet, arbiter: &mut ClusterStore) -> Result<(ClaimLookup, Option<Secret>), String> {
     let Greet { vm, generation, .. } = greet;
     pollux_arbiter::validate_name(vm).map_err(|error| format!("invalid workload name {vm:?}: {error}"))?;
     if *generation >= MAX_GENERATION {
@@ -171,7 +170,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
-        let mut claim = ElectionState::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
+        let mut claim =
+            ElectionState::find(ClusterStore::open(&store, &Policy::default(), None).unwrap(), "vm", "a".into())
+                .unwrap();
         let greet = claim.greet();
         let arbiter = claim.arbiter.clone();
         let lookup = |generation| {

@@ -88,8 +88,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     factory.create_disks()?;
     let images: Images = devices::open_disks(&spec)?;
     let host = &mut context.host;
-    let claim =
-        host.store.as_ref().map(|store| ElectionState::find(store, &host.policy, &spec.name, host.new_process_name()));
+    let claim = host.open_store()?.map(|store| ElectionState::find(store, &spec.name, host.new_process_name()));
     let claim = claim.transpose()?;
     match &claim {
         Some(claim) => claim.check_labels(&spec, &host.allow_stale)?,

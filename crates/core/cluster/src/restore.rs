@@ -1,7 +1,11 @@
-//! Remembers how new the records in the store were, so that a host without a part in a volume notices a restore too.
+//! Decides whether the store is older than what a host knows of it.
+//!
+//! A restore from a backup and a forced move leave the same state: a store that lacks recent writes. [`StoreEvidence::age`]
+//! recognises both, and the host then writes back what it knows. A claim that the store lacks is written back by its
+//! replica ([`crate::Step::RestoreClaim`]).
 //!
 //! A host's own report shows a restore only if the host has written one since the backup. But a volume at rest is
-//! written only after a change of its record or of its workload's, and every host reads those.
+//! written only after a change of its record or of its workload's, and every host reads those ([`SeenRecords`]).
 //!
 //! Invariant: a host that has read such a change recognises every store that has the record from before it.
 
@@ -11,6 +15,46 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
+
+/// What a host has compared with the store. The caller reads an older record a second time, because a listing may be stale.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreEvidence {
+    /// The sequence number of the host's last report that the store has confirmed.
+    pub written_sequence: u64,
+    /// That of its report in the store; 0 if there is none.
+    pub stored_sequence: u64,
+    /// See [`SeenRecords::older_than`].
+    pub has_older_record: bool,
+    /// The store lacks a member, or an operator's change of a workload, that the host has saved.
+    pub lacks_saved_record: bool,
+}
+
+/// How a store differs from what a host knows. Each variant needs the repairs of the previous one too.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum StoreAge {
+    Current,
+    /// Single records were changed outside the cluster. The host writes its own copies back.
+    Altered,
+    /// The store is from before a change of a volume. Volumes at rest wait until all hosts have reported.
+    BeforeVolumeChange,
+    /// The store is from before this host's last report, and may lack a run. Its disks wait for all hosts too.
+    BeforeReport,
+}
+
+impl StoreEvidence {
+    #[must_use]
+    pub fn age(&self) -> StoreAge {
+        if self.stored_sequence < self.written_sequence {
+            StoreAge::BeforeReport
+        } else if self.has_older_record {
+            StoreAge::BeforeVolumeChange
+        } else if self.lacks_saved_record {
+            StoreAge::Altered
+        } else {
+            StoreAge::Current
+        }
+    }
+}
 
 /// The `changed_ms` of each volume, and of each workload with a volume. A host keeps it on its disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
