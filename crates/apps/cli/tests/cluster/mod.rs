@@ -3,7 +3,7 @@
 //! Modules: `stores` covers the store backends, `store_moves` the built-in store and moves between stores,
 //! `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
-//! `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
+//! `growth` the way from Podman to three hosts, `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
 //! `connections` which connection survives what,
 //! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
 //! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
@@ -23,6 +23,8 @@ mod everyday;
 mod floating;
 #[cfg(target_arch = "x86_64")]
 pub mod gateway;
+#[cfg(target_arch = "x86_64")]
+mod growth;
 #[cfg(target_arch = "x86_64")]
 mod hostile_guest;
 #[cfg(target_arch = "x86_64")]
