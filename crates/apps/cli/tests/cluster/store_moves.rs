@@ -226,3 +226,27 @@ fn replaced_primary_wins_nothing_in_a_restored_etcd() {
     };
     check_restore_after_failover(&cluster, || copy(&data, "saved"), || copy("saved", &data));
 }
+
+#[test]
+#[ignore = "needs etcd"]
+fn etcd_that_was_restored_into_a_new_cluster_decides_after_a_forced_move() {
+    pollux_testing::require!("etcd");
+    let layout = Layout::loopback(Path::new(release_binary()), 2);
+    let cluster = Cluster::start_with(Layout { store: StoreKind::SingleEtcd, ..layout });
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    counter.check(primary);
+    // After such a restore, the key `pollux/cluster` has the ID of another etcd cluster. Both values are in Base64.
+    let other_id = serde_json::json!({ "key": "cG9sbHV4L2NsdXN0ZXI=", "value": "AAAAAAAAAAE=" });
+    cluster.store().etcd().expect("the store is etcd").post("kv/put", &other_id).expect("write the key");
+    for host in [primary, backup] {
+        cluster.run_ok(host, &["serve", "daemon", "--stop"]);
+        cluster.restart(host);
+    }
+    assert!(cluster.run_expect_err(backup, &["ls"]).message.contains("was restored"));
+    cluster.run_ok(backup, &[&FORCE[..], &[cluster.store().url()]].concat());
+    assert_eq!(wait_for_pair(&cluster, backup, ""), [primary, backup]);
+    cluster.wait_for_primary_and_backup();
+    cluster.signal(primary, Signal::KILL);
+    counter.check(backup);
+}

@@ -262,7 +262,7 @@ fn restored_cluster_requires_reinitialization() {
     let result = store.claim(&claim(2, "b", Some("a")));
     assert!(matches!(result, Err(EtcdError::Restored(_))), "{result:?}");
     let error = EtcdStore::open(&url).expect_err("opening a restored store must fail").to_line();
-    assert!(error.contains("was restored") && error.contains("pollux cluster store init"), "{error}");
+    assert!(error.contains("was restored") && error.contains("pollux cluster store move --force"), "{error}");
     assert_eq!(EtcdStore::init(&url).expect("initialize the store"), id);
     assert_eq!(EtcdStore::open(&url).expect("open the store").id(), id);
     store.latest_claim("castor").expect("an open client continues after reinitialization");
