@@ -170,14 +170,7 @@ fn leave(is_forced: bool, global: &GlobalArgs) -> Result<()> {
     let host = global.require_config()?.name;
     // Another host may have removed this one already.
     match global.client().daemon().remove_host(&host, false) {
-        Err(error) if error.code == ErrorCode::StoreUnavailable && is_forced => {
-            if !global.client().local_replicas()?.is_empty() {
-                let error = Error::new(ErrorCode::WrongState, "cannot leave the cluster: replicas run on this host");
-                return Err(error
-                    .hint("end them with `pollux serve daemon --shutdown`, and start the daemon again")
-                    .into());
-            }
-        }
+        Err(error) if error.code == ErrorCode::StoreUnavailable && is_forced => require_no_replicas(global)?,
         Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
         _ => {}
     }
@@ -190,6 +183,14 @@ fn leave(is_forced: bool, global: &GlobalArgs) -> Result<()> {
     dir.set_config(None)?;
     dir.forget_store()?;
     global.print_message(format_args!("{host} has left the cluster"))
+}
+
+fn require_no_replicas(global: &GlobalArgs) -> Result<()> {
+    if global.client().local_replicas()?.is_empty() {
+        return Ok(());
+    }
+    let error = Error::new(ErrorCode::WrongState, "cannot leave the cluster: replicas run on this host");
+    Err(error.hint("end them with `pollux serve daemon --shutdown`, and start the daemon again").into())
 }
 
 fn jobs(jobs: &[Job], global: &GlobalArgs) -> Result<()> {
