@@ -95,6 +95,9 @@ fn claim(text: &str) {
     let body = text.rsplit_once("check ").map_or(text, |(body, _)| body);
     let with_checksum = format!("{body}check {:08x}\n", crc32c(body.as_bytes()));
     for bytes in [text.as_bytes(), with_checksum.as_bytes()] {
+        if let Ok(marker) = pollux_arbiter::decode_marker(bytes) {
+            assert_eq!(pollux_arbiter::decode_marker(&pollux_arbiter::encode_marker(&marker)), Ok(marker));
+        }
         if let Ok(claim) = pollux_arbiter::decode(bytes) {
             assert_eq!(pollux_arbiter::encode(&claim), bytes);
             let _ = (claim.is_tombstone(), pollux_arbiter::first_generation(Some(&claim)));

@@ -60,6 +60,7 @@ fn spawn_daemon() -> HostDir {
     let records = Authenticated::new(store.clone(), host.record_key().unwrap());
     pollux_daemon::register_host(&config, &host.trust().key().unwrap().to_string(), records).unwrap();
     host.set_config(Some(&config)).unwrap();
+    let store = host.store(&config).unwrap();
     let daemon_host = host.clone();
     std::thread::spawn(move || pollux_daemon::run(config, daemon_host, store, peers).unwrap());
     host
