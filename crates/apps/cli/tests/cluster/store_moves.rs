@@ -3,6 +3,7 @@
 use super::recovery::{Counter, copy_directory, power_off};
 use crate::common::cluster::Cluster;
 use crate::common::{Signal, eventually, path_in, release_binary};
+use pollux_api::spec::MachineKind;
 use pollux_api::{ErrorCode, State, StoreFault};
 use pollux_arbiter::relocation::{self, Movable, Move};
 use pollux_arbiter::{Arbiter, Location, Marker, MarkerState};
@@ -111,6 +112,40 @@ fn survivor_of_two_hosts_continues_after_a_forced_move() {
     cluster.run_ok(1, &["serve", "daemon", "--shutdown"]);
     assert_eq!(store_host(&cluster, 0).as_deref(), Some("host1"));
     counter.check(0);
+}
+
+#[test]
+fn vm_continues_after_a_forced_move() {
+    let cluster = with_built_in_store(2);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    // The client dials a host that stays up.
+    move_store(&cluster, 0, "host2");
+    assert_eq!(wait_for_pair(&cluster, 0, "host2 also has the store"), [0, 1]);
+    cluster.run_ok(0, &["switchover", "vm"]);
+    assert_eq!(wait_for_pair(&cluster, 0, "host2 also has the store"), [1, 0]);
+    service.check();
+    cluster.signal(1, Signal::KILL);
+    cluster.run_ok(0, &FORCE);
+    service.check();
+}
+
+#[test]
+fn host_that_is_frozen_during_a_move_follows_it_afterwards() {
+    let cluster = with_built_in_store(3);
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let shared = path_in(cluster.directory(), "shared");
+    counter.check(0);
+    cluster.signal(primary, Signal::STOP);
+    move_store(&cluster, 0, &shared);
+    counter.check(0);
+    // The replaced primary claims in the old store, which is sealed.
+    cluster.signal(primary, Signal::CONT);
+    eventually("the host uses the new store", || {
+        cluster.client(primary).daemon().store().ok().filter(|store| store.url == shared)
+    });
+    assert_eq!(cluster.wait_for_primary_and_backup()[0], backup);
+    counter.check(primary);
 }
 
 #[test]
