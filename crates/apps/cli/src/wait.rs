@@ -85,7 +85,7 @@ impl WaitArgs {
 pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
     let Diagnosis { state, cause, .. } = &info.diagnosis;
     let state = crate::colour::state(state);
-    global.print(&info.clone().with_hidden_env(), format_args!("{}: {state} ({})", info.name, sanitize(cause)))
+    global.print(&info.clone().redacted(), format_args!("{}: {state} ({})", info.name, sanitize(cause)))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub struct Job {
     pub is_cancellable: bool,
     /// Milliseconds since 1970.
     pub created_ms: u64,
-    /// The last known state of the workload that the job waits for, without the values of its environment variables.
+    /// The last known state of the workload that the job waits for, without the values that may be secret.
     pub workload: Option<WorkloadInfo>,
 }
 
@@ -119,7 +119,7 @@ pub struct HostLoss {
 pub enum TokenRole {
     /// Read states, events, metrics and the workloads' output
     Read,
-    /// Also change everything, run programs, and read environment variables
+    /// Also change everything, run programs, and read environment variables and command lines
     Admin,
 }
 

@@ -62,15 +62,10 @@ pub struct WorkloadInfo {
 }
 
 impl WorkloadInfo {
-    /// Removes the values of the environment variables, for output that monitoring systems may collect.
+    /// Applies [`Spec::redact`], for the role `read` and for output that monitoring systems may collect.
     #[must_use]
-    pub fn with_hidden_env(mut self) -> Self {
-        if let crate::spec::Machine::Native(native) = &mut self.spec.machine {
-            let of_containers = native.containers.iter_mut().flat_map(|container| &mut container.env);
-            for entry in native.env.iter_mut().chain(of_containers) {
-                entry.truncate(entry.find('=').unwrap_or(entry.len()));
-            }
-        }
+    pub fn redacted(mut self) -> Self {
+        self.spec.redact();
         self
     }
 

@@ -84,7 +84,7 @@ pub fn test_failover(args: &TestFailoverArgs, global: &GlobalArgs) -> Result<()>
     let daemon = client.daemon()?;
     let last_event = daemon.events(0)?.last().map_or(0, |event| event.number);
     let job = wait::for_job(daemon, daemon.queue_task(name, &task)?)?;
-    let workload = job.workload.map_or_else(|| client.info(), Ok)?.with_hidden_env();
+    let workload = job.workload.map_or_else(|| client.info(), Ok)?.redacted();
     let is_failover = |event: &LoggedEvent| event.subject == *name && event.event.kind == EventKind::FailedOver;
     let failover = daemon.events(last_event)?.into_iter().find(is_failover);
     let takeover = failover.as_ref().and_then(|event| event.takeover);

@@ -77,7 +77,7 @@ pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
         _ => Vec::new(),
     };
-    let detail = WorkloadDetail { info: info.with_hidden_env(), replica, unsupported, closed_ports };
+    let detail = WorkloadDetail { info: info.redacted(), replica, unsupported, closed_ports };
     global.print(&detail, describe(&detail).join("\n"))?;
     Ok(if is_as_requested(&detail.info) { 0 } else { EXIT_PROBLEM })
 }

@@ -141,7 +141,7 @@ pub fn all(global: &GlobalArgs) -> Result<Vec<WorkloadInfo>> {
 }
 
 pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {
-    let workloads = Vec::from_iter(workloads.into_iter().map(WorkloadInfo::with_hidden_env));
+    let workloads = Vec::from_iter(workloads.into_iter().map(WorkloadInfo::redacted));
     let header = ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "ADDRESS", "RESTARTS", "FAILOVERS", "AGE"];
     global.print_table(&workloads, header, |info| {
         let backups = info.backups.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));

@@ -26,6 +26,27 @@ fn operations(api: &Api) -> Vec<String> {
 }
 
 #[test]
+fn role_read_sees_no_secret_of_a_specification() {
+    let api = Api::start(1);
+    api.run_service("-e PASSWORD=hunter2 --stop-timeout 0s");
+    api.cluster.run_ok(0, &["stop", "vm"]);
+    let mut spec = api.json(0, "GET /v1/workloads/vm")["spec"].take();
+    spec["health"] = serde_json::json!({ "http": "7000/?key=hunter2", "headers": ["Authorization: hunter2"] });
+    spec["watch"] = serde_json::json!({ "on": ["any=webhook:http://hooks/hunter2", "any=exec:notify hunter2"] });
+    spec["machine"]["native"]["command"].as_array_mut().unwrap().push("--password=hunter2".into());
+    let headers = [("Authorization", &*format!("Bearer {}", api.admin)), ("Content-Type", "application/json")];
+    let mut response = api.send_with(0, "PUT /v1/workloads/vm", &headers, spec.to_string().as_bytes());
+    let applied: Value = serde_json::from_str(&response.body_mut().read_to_string().unwrap()).unwrap();
+    let job = format!("GET /v1/jobs/{}", applied["job"]["id"]);
+    eventually("the job has the workload", || api.json(0, &job)["workload"].is_object().then_some(()));
+    for line in operations(&api).into_iter().filter(|line| line.starts_with("GET ")).chain([job]) {
+        let text = api.send(0, &line, &api.read).body_mut().read_to_string().expect("read the response");
+        assert!(!text.contains("hunter2"), "{line}: {text}");
+    }
+    assert!(api.text(0, "GET /v1/workloads/vm").contains("Authorization: hunter2"));
+}
+
+#[test]
 fn no_endpoint_works_without_its_role_or_for_another_origin() {
     let api = Api::start(2);
     api.run_service("-e PASSWORD=hunter2");

@@ -87,13 +87,13 @@ async fn receive(app: &App, request: Request) -> Result<Upload, ApiError> {
 }
 
 fn visible_to(caller: &Caller, info: WorkloadInfo) -> WorkloadInfo {
-    if caller.is_admin() { info } else { info.with_hidden_env() }
+    if caller.is_admin() { info } else { info.redacted() }
 }
 
 /// List the workloads.
 ///
 /// If the store does not work, this takes 4 s, and returns the last known state with `is_stale` set. The role `read` does
-/// not see the values of environment variables.
+/// not see the values that may be secret, such as environment variables and command lines.
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads", tag = "workloads", responses((status = 200, description = "Sorted by name.", body = Vec<WorkloadInfo>))))]
 async fn list_workloads(State(app): State<App>, Extension(caller): Extension<Caller>) -> Reply<Vec<WorkloadInfo>> {
     let list = app.run(move |handler| {

@@ -229,7 +229,7 @@ impl Tracker {
         }
         let info = match (find_record(snapshot, &self.job.subject), &self.goal) {
             (Ok(record), &Goal::Removed(id)) => return self.check_removal(handler, view, record, id),
-            (Ok(record), _) => info::workload_info(view, record).with_hidden_env(),
+            (Ok(record), _) => info::workload_info(view, record).redacted(),
             (Err(error), Goal::Removed(_)) if error.code == ErrorCode::NotFound && snapshot.error.is_none() => {
                 return Ok(true);
             }

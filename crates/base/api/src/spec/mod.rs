@@ -13,6 +13,7 @@ mod mount_request;
 mod mounts;
 mod network;
 mod protection;
+mod redact;
 mod runtime;
 #[cfg(test)]
 mod tests;
