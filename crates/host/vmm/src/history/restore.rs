@@ -128,8 +128,9 @@ impl State {
 /// Fails if the snapshot cannot be loaded or its machine is not deterministic, if the instant is before the snapshot
 /// or the recordings do not reach it, if the directory exists or cannot be written, or after `cancel`.
 pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
-    let spec_path = options.snapshot.join(snapshot::SPEC_FILE);
-    let mut spec = SpecFile::read(&spec_path)?.parse()?;
+    let mut spec = read_spec(&options.snapshot)?;
+    let spec_text = spec.to_toml()?;
+    spec.resolve_paths(&options.snapshot);
     machine::require_determinism(&spec.machine, "restore the workload")?;
     match &mut spec.machine {
         Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
@@ -153,14 +154,21 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
         return Err(restorer.too_early());
     }
     snapshot::in_new_directory(&options.directory, || {
-        fs::copy(&spec_path, options.directory.join(snapshot::SPEC_FILE))
-            .with_context(|| format!("cannot copy {}", spec_path.display()))?;
+        let path = options.directory.join(snapshot::SPEC_FILE);
+        pollux_fs::replace(&path, 0o600, spec_text.as_bytes())
+            .with_context(|| format!("cannot write {}", path.display()))?;
         loop {
             if let Some(restored) = restorer.try_chain()? {
                 return Ok(restored);
             }
         }
     })
+}
+
+/// Reads a snapshot's specification, without any path but those of its own files. A host of the cluster may have
+/// written it, and the user runs the result.
+fn read_spec(snapshot: &Path) -> Result<Spec> {
+    Ok(snapshot::spec_for_snapshot(SpecFile::read(&snapshot.join(snapshot::SPEC_FILE))?.parse()?)?)
 }
 
 fn builder(spec: &Spec) -> Result<AnyBuilder> {
@@ -430,6 +438,20 @@ impl Restorer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn specification_of_a_snapshot_names_no_other_local_path() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = "name = 'db'\nconsole = 'file=/private'\nhistory.dir = '/private'\nwatch.on = ['any=exec:/private']\n\
+            [machine.native]\nrootfs = '/private'\nsnapshot = '/private'\n\
+            bind = [{ target = '/a', host.path = '/private' }]\n\
+            volume = [{ target = '/b', source = '/private', host.path = '/private' }]";
+        fs::write(directory.path().join(snapshot::SPEC_FILE), text).unwrap();
+        let restored = read_spec(directory.path()).unwrap().to_toml().unwrap();
+        assert!(!restored.contains("/private") && restored.contains("\"disk0.img\""), "{restored}");
+        fs::write(directory.path().join(snapshot::SPEC_FILE), &restored).unwrap();
+        assert_eq!(read_spec(directory.path()).unwrap().to_toml().unwrap(), restored);
+    }
 
     #[test]
     fn parses_icount_and_clock_time() {

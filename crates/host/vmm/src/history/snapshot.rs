@@ -184,13 +184,17 @@ pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Resul
 
 /// Returns the specification of a workload that continues from the snapshot. Its NICs are unconnected, because the
 /// original still uses their addresses.
-fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
+///
+/// `spec` comes from the cluster, so the result names no path but the snapshot's own files.
+pub(crate) fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
     let mut machine = spec.machine.clone();
     if machine.disks().iter().any(|disk| disk.mode == DiskMode::Shared) {
         let error = Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
         return Err(error.hint("copy that disk with the tools of its storage"));
     }
-    for (slot, path) in (0..=SlotId::MAX).zip(machine.disk_paths_mut()) {
+    for (slot, path) in machine.disk_paths_mut().into_iter().enumerate() {
+        let too_many = |_| Error::new(ErrorCode::InvalidSpec, format!("cannot snapshot {}: too many disks", spec.name));
+        let slot = SlotId::try_from(slot).map_err(too_many)?;
         *path = disk_name(slot).into();
     }
     let snapshot = Some(MACHINE_FILE.into());
@@ -359,6 +363,13 @@ mod tests {
         let _server = server.expect("serve the socket");
         let request = ReplicaRequest::Snapshot { address: String::new(), secret: Default::default(), bandwidth: None };
         start_copy(&WorkloadClient::for_socket(&socket), &request, &Cancellation::never()).expect("start the copy");
+    }
+
+    #[test]
+    fn no_disk_keeps_the_path_from_the_cluster() {
+        let volumes = vec![Volume { source: "/etc/shadow".into(), ..Volume::default() }; usize::from(SlotId::MAX) + 2];
+        let spec = Spec { machine: Machine::Native(Native { volumes, ..Native::default() }), ..Spec::default() };
+        assert_eq!(spec_for_snapshot(spec).map(drop).map_err(|error| error.code), Err(ErrorCode::InvalidSpec));
     }
 
     #[test]
