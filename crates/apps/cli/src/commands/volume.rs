@@ -21,6 +21,7 @@ use pollux_vmm::control::termination::Cancellation;
 use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
 use pollux_vmm::history::snapshot;
 use serde_json::json;
+use std::ffi::OsStr;
 use std::io::{self, BufReader, BufWriter, IsTerminal};
 use std::path::{Path, PathBuf};
 
@@ -434,6 +435,11 @@ impl<'a> Source<'a> {
         Ok(Self { text, location: Location::Remote(volume), path: path.into() })
     }
 
+    /// The name of a copy, as the user has written it. `path` also depends on the mounts in the cluster's specification.
+    fn file_name(&self) -> Option<&OsStr> {
+        Path::new(Target::parse(self.text).1?).file_name()
+    }
+
     fn not_found(&self, volume: &Volume) -> Error {
         let cause = if volume.tree.nodes.is_empty() { "the volume has never been used" } else { "no such file" };
         Error::new(ErrorCode::NotFound, format!("cannot find {}: {cause}", self.text))
@@ -487,7 +493,7 @@ impl<'a> Source<'a> {
     fn copy(&self, to: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<()> {
         check_destination(to, global)?;
         let (volume, id) = self.open(if to.is_dir() { to } else { to.parent().unwrap_or(to) }, is_damaged, global)?;
-        let to = match Path::new(&self.path).file_name() {
+        let to = match self.file_name() {
             Some(name) if to.is_dir() => to.join(name),
             _ => to.into(),
         };
@@ -517,7 +523,7 @@ impl<'a> Source<'a> {
             outfile::check(output, Content::Archive)?;
         }
         let (volume, id) = self.open(output.and_then(Path::parent).unwrap_or(&std::env::temp_dir()), false, global)?;
-        let name = if volume.tree.nodes[&id].is_directory() { None } else { Path::new(&self.path).file_name() };
+        let name = if volume.tree.nodes[&id].is_directory() { None } else { self.file_name() };
         let name = name.map_or(Path::new("."), Path::new);
         let Some(output) = output else { return Ok(volume.export(id, name, BufWriter::new(io::stdout().lock()))?) };
         outfile::replace(output, Content::Archive, |file| volume.export(id, name, BufWriter::new(file)))?;
@@ -589,4 +595,21 @@ fn compare_replicas(name: &str, only_slot: Option<u8>, global: &GlobalArgs) -> R
     let text = if disks.is_empty() { format!("{name} has no replicated disk") } else { lines.join("\n") };
     global.print(&json!({ "disks": disks }), text)?;
     Ok(u8::from(disks.iter().any(|disk| disk.differs_at.is_some() || !disk.damaged_files.is_empty())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_of_the_cluster_does_not_choose_the_name_of_a_copy() {
+        for (text, path, name) in [
+            ("@web:/etc/app.conf", ".profile", Some("app.conf")),
+            ("@web:/etc/app.conf", "", Some("app.conf")),
+            ("@web:/", ".profile", None),
+        ] {
+            let source = Source { text, location: Location::Image(PathBuf::new()), path: path.into() };
+            assert_eq!(source.file_name(), name.map(OsStr::new), "{text} {path}");
+        }
+    }
 }
