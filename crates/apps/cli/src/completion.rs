@@ -84,7 +84,13 @@ fn add_candidates(command: Command, parent: &str) -> Command {
 
 fn candidates(kind: Kind) -> Vec<CompletionCandidate> {
     // An error would garble the line that the user is typing.
-    list_names(kind).unwrap_or_default().into_iter().map(CompletionCandidate::new).collect()
+    to_candidates(list_names(kind).unwrap_or_default())
+}
+
+/// Bash inserts a candidate without quotes, so a name from a daemon must be neither shell syntax nor a flag.
+fn to_candidates(mut names: Vec<String>) -> Vec<CompletionCandidate> {
+    names.retain(|name| pollux_arbiter::validate_name(name).is_ok() && !name.starts_with('-'));
+    names.into_iter().map(CompletionCandidate::new).collect()
 }
 
 /// Asks the cluster that the unfinished command line and the environment select.
@@ -112,6 +118,12 @@ fn list_names(kind: Kind) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn name_from_a_daemon_is_no_shell_syntax() {
+        let names = ["web$(id)", "web;id", "web >file", "/root/*", "--force", "web-1.a_b"].map(String::from);
+        assert_eq!(to_candidates(names.into()), [CompletionCandidate::new("web-1.a_b")]);
+    }
 
     #[test]
     fn every_listed_argument_exists() {
