@@ -3,6 +3,7 @@
 //! They become archives, which are boot files of the workload. The exception is a large writable directory, which is
 //! data: it is copied into its volume once.
 
+use crate::cluster_spec::masked_path;
 use crate::mount_args::image_beside;
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{HostFiles, Machine, Volume};
@@ -97,6 +98,14 @@ pub fn describe_bind(host: &HostFiles) -> String {
     }
 }
 
+/// Says why the mount of `path` is not read, and what to do about it.
+pub fn describe_masked(path: &Path) -> String {
+    format!(
+        "{path:?} is not read, because you have not named it for this workload on this machine; if it is meant, name it \
+         in `pollux apply` or `compose up`"
+    )
+}
+
 /// Whether one path contains the other, after resolving symbolic links.
 fn overlaps(a: &Path, b: &Path) -> bool {
     let [a, b] = [a, b].map(|path| path.canonicalize().unwrap_or_else(|_| path.into()));
@@ -113,7 +122,7 @@ fn claimed_path(volume: &VolumeInfo) -> Option<&Path> {
 /// another path. `volumes` are the cluster's.
 pub fn check_writable_paths(spec: &Spec, volumes: &[VolumeInfo]) -> Result<(), Error> {
     for volume in spec.machine.volumes() {
-        let Some(host) = &volume.host else { continue };
+        let Some(host) = volume.host.as_ref().filter(|host| masked_path(host).is_none()) else { continue };
         let error = |cause: String| {
             Error::new(ErrorCode::InvalidSpec, format!("cannot mount {}: {cause}", host.path.display()))
         };
@@ -226,10 +235,18 @@ impl Packer<'_> {
     /// Whether the workload has files that this machine did not supply, and keeps them.
     fn keeps(&self, host: &HostFiles) -> bool {
         let is_kept = self.packing.is_update && host.archive.is_some() && host.machine != Some(this_machine());
+        let masked = masked_path(host);
         if let Some(machine) = host.machine.as_ref()
             && is_kept
         {
-            self.warn(format_args!("{} is on {machine}, and is not read again here", host.path.display()));
+            let path = masked.as_ref().unwrap_or(&host.path).display();
+            self.warn(format_args!("{path} is on {machine}, and is not read again here"));
+        }
+        if let Some(path) = masked {
+            if !is_kept {
+                self.warn(describe_masked(&path));
+            }
+            return true;
         }
         // A specification file may name an archive itself.
         let is_given =

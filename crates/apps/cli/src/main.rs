@@ -3,6 +3,7 @@
 // Nothing in a binary is reachable from outside; `pub` means "visible to the other modules".
 #![allow(unreachable_pub)]
 
+mod cluster_spec;
 mod colour;
 mod commands;
 mod completion;

@@ -199,6 +199,7 @@ impl LocalCluster {
         let mut command = command_with_prefix(&host.prefix, &host.pollux);
         command.env(HOST_MARKER_ENV, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT_PID_ENV);
         command.env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
+        command.env("XDG_STATE_HOME", host_dir.with_extension("state"));
         command.env("POLLUX_RUN_DIR", host_dir.with_extension("run")).stdin(Stdio::null());
         command
     }

@@ -4,6 +4,8 @@
 //! One thread opens an inspection session per interval, and another waits for the session that starts when the guest
 //! reboots or exits. A sandboxed thread checks both, the main thread reports, and a last thread runs the actions. If the
 //! replica disappears, the command waits for it to return. The detectors are in `pollux_observer::detect`.
+//!
+//! Invariant: an action uses no command, URL or local path that only the cluster has named.
 
 use crate::guest::{age_ms, thresholds};
 use crate::native_guest::LibraryOs;
@@ -12,7 +14,8 @@ use crate::views::{finding_lines, sanitize};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use pollux_api::{Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
+use pollux_api::allowlist::{Allowlist, AllowlistFile, Entry};
+use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, STALE_VIEW};
 use pollux_view::{FINDING_NAMES, is_finding_name};
@@ -61,6 +64,9 @@ pub(crate) struct WatchArgs {
     /// webhook:http://…, record:DIR, snapshot:DIR, pause or stop [default: watch.on]
     #[arg(long, value_name = "KIND=ACTION")]
     on: Vec<Reaction>,
+    /// Let record:DIR read the history in this directory [default: the one that you have given the workload]
+    #[arg(long, value_name = "DIR")]
+    history_dir: Option<PathBuf>,
     /// Exit after this many checks
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -120,12 +126,67 @@ impl Reaction {
 type CheckResult = Result<(Vec<Change>, ReplicaRequest), String>;
 type SessionResult = Result<InspectClient, pollux_api::Error>;
 
+/// Which local resources of the workload's specification the actions may use.
+enum Allowed {
+    /// The user runs the workload in the foreground.
+    All,
+    Only(Allowlist),
+}
+
+impl Allowed {
+    fn of(workload: &WorkloadClient, history_dir: Option<&Path>, options: &Options) -> Result<Self> {
+        if options.client.is_foreground(workload) {
+            return Ok(Self::All);
+        }
+        let mut allowlist = AllowlistFile::of(&options.client.daemon(), &workload.name).read();
+        allowlist.extend(history_dir.map(std::path::absolute).transpose()?.map(Entry::History));
+        Ok(Self::Only(allowlist))
+    }
+
+    fn contains(&self, entry: &Entry) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(allowlist) => allowlist.contains(entry),
+        }
+    }
+
+    /// Parses an entry of `watch.on`.
+    fn reaction(&self, text: &str) -> Result<Reaction> {
+        let reaction: Reaction = text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"))?;
+        let is_local = !matches!(reaction.action, Action::Pause | Action::Stop);
+        ensure!(
+            !is_local || self.contains(&Entry::Action(text.into())),
+            not_named(format_args!("watch.on {text:?}")).hint("name the actions that you want with --on")
+        );
+        Ok(reaction)
+    }
+
+    /// Returns the directory with the replica's recordings.
+    fn history_dir<'a>(&self, spec: &'a spec::Spec) -> Result<&'a Path, Error> {
+        let Some(spec::History { dir, .. }) = &spec.history else {
+            let error = unsupported(format!("cannot record the findings of {}: it keeps no history", spec.name));
+            return Err(error.hint("start it with --history-dir"));
+        };
+        // Under a daemon, a replica uses the subdirectory with its host's name. `..` is no file name.
+        let parent = dir.file_name().and(dir.parent());
+        if parent.into_iter().chain([dir.as_path()]).any(|path| self.contains(&Entry::History(path.into()))) {
+            return Ok(dir);
+        }
+        Err(not_named(format_args!("the history in {dir:?}"))
+            .hint("if it is the right one, name it with --history-dir"))
+    }
+}
+
+fn not_named(what: impl std::fmt::Display) -> Error {
+    let message = format!("cannot use {what}: it comes from the cluster, and you have not named it on this machine");
+    Error::new(ErrorCode::PermissionDenied, message)
+}
+
 impl WatchArgs {
     /// Fills in the flags that are not given from `table`, and returns the table with the flags applied.
-    fn merge(&mut self, table: spec::Watch) -> Result<spec::Watch> {
+    fn merge(&mut self, table: spec::Watch, allowed: &Allowed) -> Result<spec::Watch> {
         if self.on.is_empty() {
-            let parse = |text: &String| text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"));
-            self.on = table.on.iter().map(parse).collect::<Result<_>>()?;
+            self.on = table.on.iter().map(|text| allowed.reaction(text)).collect::<Result<_>>()?;
         }
         Ok(spec::Watch {
             interval: self.interval.or(table.interval),
@@ -143,19 +204,18 @@ pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Opti
         unsupported(format!("cannot watch the pressure in {}: only a guest kernel measures it", workload.name))
             .hint("leave out --pressure")
     );
-    let settings = args.merge(spec.watch.clone().unwrap_or_default())?;
-    ensure!(
-        spec.history.is_some() || !args.on.iter().any(|on| matches!(on.action, Action::Record(_))),
-        unsupported(format!("cannot record the findings of {}: it keeps no history", workload.name))
-            .hint("start it with --history-dir")
-    );
+    let allowed = &Allowed::of(workload, args.history_dir.as_deref(), options)?;
+    let settings = args.merge(spec.watch.clone().unwrap_or_default(), allowed)?;
+    if args.on.iter().any(|on| matches!(on.action, Action::Record(_))) {
+        allowed.history_dir(spec)?;
+    }
     let cancel = &Cancellation::on_signals()?;
     let (action_sender, queue) = sync_channel::<(Action, &'static str, String)>(MAX_QUEUED_ACTIONS);
     // The scope lets queued actions finish, and lets an interrupted snapshot remove its directory.
     std::thread::scope(|scope| {
         std::thread::Builder::new().name("actions".into()).spawn_scoped(scope, move || {
             for (action, kind, json) in queue.iter().take_while(|_| cancel.check().is_ok()) {
-                match run_action(&action, (workload, spec), (kind, &json), &options.snapshot, cancel) {
+                match run_action(&action, (workload, spec), allowed, (kind, &json), &options.snapshot, cancel) {
                     Ok(()) => tracing::info!(kind, ?action, "done"),
                     Err(error) => tracing::error!(kind, ?action, "{}", describe(&error)),
                 }
@@ -334,6 +394,7 @@ impl ActionQueue {
 fn run_action(
     action: &Action,
     (workload, spec): (&WorkloadClient, &spec::Spec),
+    allowed: &Allowed,
     (kind, json): (&str, &str),
     options: &SnapshotOptions,
     cancel: &Cancellation,
@@ -351,7 +412,8 @@ fn run_action(
         Action::Webhook(url) => post_webhook(url, json),
         // The replica may have exited.
         Action::Record(directory) => {
-            preserve_recordings(workload.spec().unwrap_or_else(|_| spec.clone()), &path_in(directory)?, json)
+            let spec = workload.spec().unwrap_or_else(|_| spec.clone());
+            preserve_recordings(allowed.history_dir(&spec)?, &spec.name, &path_in(directory)?, json)
         }
         Action::Snapshot(directory) => snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop),
         Action::Pause => Ok(primary.call(ReplicaRequest::Pause { paused: true }).map(drop)?),
@@ -367,9 +429,8 @@ fn run_action(
 }
 
 /// Links or copies the current and the previous recording to `to`, so that pruning does not remove them.
-fn preserve_recordings(spec: spec::Spec, to: &Path, json: &str) -> Result<()> {
-    let history = spec.history.with_context(|| format!("{} keeps no history", spec.name))?.dir;
-    let names = pollux_vmm::history::recordings(&history, &spec.name);
+fn preserve_recordings(history: &Path, workload: &str, to: &Path, json: &str) -> Result<()> {
+    let names = pollux_vmm::history::recordings(history, workload);
     ensure!(!names.is_empty(), "there is no recording in {} yet", history.display());
     std::fs::create_dir(to)?;
     for name in names.iter().rev().take(2) {
@@ -436,6 +497,24 @@ mod tests {
         }
         for text in ["stop", "any=exec:", "any=reboot", "any=webhook:ftp://x", "any=webhook:https://x"] {
             assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn cluster_chooses_no_local_action_and_no_history() {
+        let entries = [Entry::Action("any=exec:true".into()), Entry::History("/history".into())];
+        let allowed = Allowed::Only(entries.into());
+        for text in ["any=exec:true", "any=pause", "hang=stop"] {
+            assert!(allowed.reaction(text).is_ok(), "{text}");
+        }
+        for text in ["any=exec:id", "hang=exec:true", "any=webhook:http://a", "any=record:/a", "any=snapshot:/a"] {
+            assert!(allowed.reaction(text).is_err() && Allowed::All.reaction(text).is_ok(), "{text}");
+        }
+        for (dir, is_allowed) in
+            [("/history", true), ("/history/a", true), ("/history/..", false), ("/history/../a", false), ("/a", false)]
+        {
+            let spec = spec::Spec { history: Some(spec::History::new(dir.into())), ..spec::Spec::default() };
+            assert_eq!(allowed.history_dir(&spec).is_ok(), is_allowed, "{dir}");
         }
     }
 

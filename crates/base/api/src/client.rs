@@ -295,6 +295,16 @@ impl Client {
         Ok(WorkloadClient { name: name.into(), side: Side::Primary, route: route.ok_or_else(not_found)? })
     }
 
+    /// Whether `workload` is a process of this user in the foreground, whose specification no daemon has supplied.
+    #[must_use]
+    pub fn is_foreground(&self, workload: &WorkloadClient) -> bool {
+        let Route::Replica(endpoint) = &workload.route else { return false };
+        let directory = paths::run_dir();
+        endpoint.socket == paths::socket(&directory, &workload.name)
+            && directory != paths::host_run_dir(&self.host_dir)
+            && paths::check_private(&directory, rustix::process::geteuid().as_raw()).is_ok()
+    }
+
     /// This user's foreground workloads, sorted by name. A remote cluster has none.
     ///
     /// Fails as [`paths::trusted_run_dir`] does.

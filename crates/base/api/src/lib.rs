@@ -5,6 +5,7 @@
 //! in a simpler framing ([`wire`]), as do daemons among each other.
 #![forbid(unsafe_code)]
 
+pub mod allowlist;
 pub mod archive;
 mod client;
 mod daemon;

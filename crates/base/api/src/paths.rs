@@ -35,6 +35,19 @@ pub fn default_host_dir() -> PathBuf {
     })
 }
 
+/// The directory with this user's [allowlists](crate::allowlist): `pollux/allowlists` in `$XDG_STATE_HOME` or in
+/// `~/.local/state`, or for a user without a home directory `allowlists` in [`run_dir`].
+pub(crate) fn allowlist_dir() -> PathBuf {
+    let uid = rustix::process::geteuid().as_raw();
+    let is_own = |state: &PathBuf| {
+        state.ancestors().find_map(|path| path.metadata().ok()).is_some_and(|metadata| metadata.uid() == uid)
+    };
+    // Root has no HOME in a system service, and may have another user's under sudo.
+    let homes = path_from_env("HOME").into_iter().chain(["/root".into()]);
+    let mut states = path_from_env("XDG_STATE_HOME").into_iter().chain(homes.map(|home| home.join(".local/state")));
+    states.find(is_own).map_or_else(run_dir, |state| state.join("pollux")).join("allowlists")
+}
+
 /// The socket of the daemon whose state directory is `host_dir`.
 #[must_use]
 pub fn daemon_socket(host_dir: &Path) -> PathBuf {
@@ -88,7 +101,7 @@ fn run_dir_error(directory: &Path, error: &io::Error) -> Error {
         .hint("set POLLUX_RUN_DIR to a directory that only this user can write to")
 }
 
-fn check_private(directory: &Path, uid: u32) -> io::Result<()> {
+pub(crate) fn check_private(directory: &Path, uid: u32) -> io::Result<()> {
     let metadata = std::fs::symlink_metadata(directory)?;
     let cause = if !metadata.is_dir() {
         "not a directory".into()

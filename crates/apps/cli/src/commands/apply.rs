@@ -1,22 +1,20 @@
 //! `pollux apply` and `pollux rollback`: change a workload's specification, and show the difference.
 
 use super::run;
+use crate::cluster_spec::{self, CLUSTER_COPIES};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::host_files::Packing;
+use crate::host_files::{Packing, this_machine};
 use crate::output::sanitize;
 use crate::spec_args::{SpecArgs, Target};
 use crate::upload;
 use crate::wait::WaitArgs;
 use anyhow::Result;
 use clap::Args;
+use pollux_api::allowlist::{Allowlist, AllowlistFile, entries_of};
 use pollux_api::spec::Machine;
 use pollux_api::{Applied, Change, DesiredState, ErrorCode, Spec};
 use std::path::Path;
-
-/// A directory that cannot exist. The files that the cluster has are resolved against it, so that no file of this host
-/// with the same name replaces them.
-const CLUSTER_COPIES: &str = "/dev/null/cluster";
 
 #[derive(Args, Debug)]
 pub struct ApplyArgs {
@@ -31,23 +29,32 @@ pub struct ApplyArgs {
 }
 
 pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
+    let mut unnamed = Allowlist::new();
     let base = match args.spec.name_without_file() {
         Some(name) => {
-            let mut spec = global.workload(name)?.daemon()?.workload(name)?.spec;
+            let daemon = global.workload(name)?.daemon()?.clone();
+            let allowlist = AllowlistFile::of(&daemon, name).read();
+            let mut spec = daemon.workload(name)?.spec;
+            cluster_spec::restrict(&mut spec, name, &allowlist)?;
             spec.resolve_paths(Path::new(CLUSTER_COPIES));
+            unnamed = &entries_of(&spec, &this_machine()) - &allowlist;
             spec
         }
         None if args.spec.has_file() => Spec::default(),
         None => return Err(invalid_argument("no workload is named", "name a file, or a workload with --name").into()),
     };
+    let has_file = args.spec.has_file();
     let mut spec = args.spec.load_over(base, Target::Daemon)?;
     let name = spec.name.clone();
+    // A workload that has vanished meanwhile must not be created from the cluster's keys, as if the user had written them.
     let (workload, old) = match global.workload(&name).and_then(|workload| Ok((workload.info()?, workload))) {
         Err(error) if error.code == ErrorCode::NotFound && args.dry_run => {
             return global.print_message(format_args!("{name} would be created"));
         }
-        Err(error) if error.code == ErrorCode::NotFound => return run::create_and_start(spec, args.no_wait, global),
-        Ok((info, _)) if info.desired == DesiredState::Deleted && !args.dry_run => {
+        Err(error) if error.code == ErrorCode::NotFound && has_file => {
+            return run::create_and_start(spec, args.no_wait, global);
+        }
+        Ok((info, _)) if info.desired == DesiredState::Deleted && !args.dry_run && has_file => {
             return run::create_and_start(spec, args.no_wait, global);
         }
         found => found.map(|(info, workload)| (workload, info.spec))?,
@@ -67,7 +74,7 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
         }
     }
     let packing = Packing { is_dry_run: args.dry_run, ..Packing::default() };
-    let applied = upload::apply(workload.daemon()?, &old, spec, packing)?;
+    let applied = upload::apply(workload.daemon()?, &old, spec, &unnamed, packing)?;
     report(applied, &WaitArgs { name, no_wait: args.no_wait }, global)
 }
 

@@ -6,6 +6,7 @@ use crate::global::GlobalArgs;
 use crate::output::confirm;
 use crate::{upload, wait};
 use anyhow::{Result, ensure};
+use pollux_api::allowlist::Allowlist;
 use pollux_api::spec::Condition;
 use pollux_api::{
     ContainerAction, ContainerState, ContainerStatus, DesiredState, Error, ErrorCode, ExitReason, Health, Interval,
@@ -296,6 +297,7 @@ pub fn remove_workload(
     let daemon = global.daemon()?;
     wait::for_job(&daemon, daemon.stop(&info.name, timeout)?)?;
     wait::for_job(&daemon, daemon.remove(&info.name, deletes_anonymous)?)?;
+    upload::save_allowlist(&daemon, &info.name, &Allowlist::new());
     global.print_message(format_args!("{}: removed", info.name))
 }
 

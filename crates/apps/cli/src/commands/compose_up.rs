@@ -14,6 +14,7 @@ use crate::output::sanitize;
 use crate::{upload, wait};
 use anyhow::{Context, Result};
 use clap::Args;
+use pollux_api::allowlist::Allowlist;
 use pollux_api::spec::Condition;
 use pollux_api::{DaemonClient, DesiredState, Error, VolumeInfo, WorkloadInfo};
 use pollux_compose::{Existing, Plan, PlanOptions, Project, Trial, Workload, has_health_check, volume_names};
@@ -129,7 +130,7 @@ fn create_all(daemon: &DaemonClient, workloads: &[&Workload]) -> Result<()> {
 
 /// Changes the workload `old`. Returns whether that has restarted it.
 fn update(daemon: &DaemonClient, old: &WorkloadInfo, workload: &Workload, global: &GlobalArgs) -> Result<bool> {
-    let applied = upload::apply(daemon, &old.spec, workload.spec.clone(), packing(workload, false))?;
+    let applied = upload::apply(daemon, &old.spec, workload.spec.clone(), &Allowlist::new(), packing(workload, false))?;
     let Some(job) = applied.job else { return Ok(false) };
     print_notes(workload);
     let keys = Vec::from_iter(applied.changes.iter().map(|change| change.key.trim_start_matches("machine.native.")));
@@ -164,7 +165,8 @@ fn checked_plan(
         check_writable_paths(&workload.spec, &existing.volumes).with_context(|| workload.error_context())?;
     }
     for Trial { old, new } in &plan.trials {
-        upload::apply(daemon, old, new.spec.clone(), packing(new, true)).with_context(|| new.error_context())?;
+        upload::apply(daemon, old, new.spec.clone(), &Allowlist::new(), packing(new, true))
+            .with_context(|| new.error_context())?;
     }
     Ok(plan)
 }

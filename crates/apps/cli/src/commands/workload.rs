@@ -7,6 +7,7 @@ use crate::upload;
 use crate::wait::{self, POLL_INTERVAL, WaitArgs};
 use anyhow::Result;
 use clap::Args;
+use pollux_api::allowlist::Allowlist;
 use pollux_api::spec::Signal;
 use pollux_api::{
     DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Route, Run, State, WorkloadClient, WorkloadInfo,
@@ -232,6 +233,7 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
         let _ = wait::for_job(daemon, daemon.stop(name, Some(Interval::millis(0)))?);
     }
     let job = daemon.remove(name, args.volumes)?;
+    upload::save_allowlist(daemon, name, &Allowlist::new());
     if !args.wait.no_wait {
         wait::for_job(daemon, job)?;
     }

@@ -6,6 +6,7 @@
 //! `growth` the way from Podman to three hosts, `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
 //! `connections` which connection survives what,
 //! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
+//! `hostile_admin` what a specification can make a command do,
 //! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
 //! `wrong_stores` data that is wrong instead of missing.
 
@@ -25,6 +26,8 @@ mod floating;
 pub mod gateway;
 #[cfg(target_arch = "x86_64")]
 mod growth;
+#[cfg(target_arch = "x86_64")]
+mod hostile_admin;
 #[cfg(target_arch = "x86_64")]
 mod hostile_guest;
 #[cfg(target_arch = "x86_64")]

@@ -100,6 +100,14 @@ impl DaemonClient {
         }
     }
 
+    /// Identifies the cluster by what the user has configured, because a daemon could claim to be another's.
+    pub(crate) fn destination(&self) -> String {
+        match &self.transport {
+            Transport::Unix(socket) => serde_json::json!(socket.to_string_lossy()).to_string(),
+            Transport::Tls(Remote { hosts, ca, token: _ }) => serde_json::json!([hosts, ca]).to_string(),
+        }
+    }
+
     fn send<T: DeserializeOwned>(&self, method: &str, target: &str, body: Body<'_>) -> Result<T, Error> {
         self.transport.call((method, target), body, self.timeout)
     }

@@ -297,7 +297,8 @@ pub struct Watch {
     pub hung: Option<Interval>,
     /// The pressure stall threshold, 1 to 100 percent. The default is 50. VMs only.
     pub pressure: Option<u32>,
-    /// Reactions, each `KIND=ACTION`.
+    /// Reactions, each `KIND=ACTION`. Under a daemon, an action other than `pause` and `stop` works only for the user who
+    /// has supplied it, on the same machine.
     pub on: Vec<String>,
     /// Findings that `watch` and `check` leave out, each `KIND` or `KIND=TEXT`. KIND is a finding's kind or its
     /// detector. With TEXT, the message or the evidence must contain it.

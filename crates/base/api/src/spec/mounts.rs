@@ -83,7 +83,8 @@ pub struct HostFiles {
     /// only entry is the file.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub archive: Option<PathBuf>,
-    /// The name of the machine on which they have read the files. There, `pollux start` and `restart` read them again.
+    /// The name of the machine on which they have read the files. There, `pollux start` and `restart` read them again
+    /// for the user who has named them.
     pub machine: Option<String>,
 }
 

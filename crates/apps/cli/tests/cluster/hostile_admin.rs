@@ -1,0 +1,71 @@
+//! An administrator of the cluster who lacks a user's rights on that user's machine.
+
+use super::gateway::run_service;
+use crate::common::cluster::Cluster;
+use crate::common::path_in;
+use pollux_api::ErrorCode;
+use pollux_api::archive::Archive;
+use pollux_api::spec::{Machine, Spec, Watch};
+
+/// Changes the specification of `vm` through the API, as the holder of a token can.
+fn tamper(cluster: &Cluster, change: impl FnOnce(&mut Spec)) {
+    let daemon = cluster.client(0).daemon();
+    let mut spec = cluster.info(0).spec;
+    change(&mut spec);
+    let applied = daemon.apply(&Archive::new(&spec).expect("build the archive"), false).expect("apply the change");
+    assert!(!applied.changes.is_empty());
+    cluster.run_ok(0, &["stop", "--force", "vm"]);
+}
+
+#[test]
+fn commands_use_only_the_paths_and_actions_that_the_user_has_named() {
+    let cluster = Cluster::start(1);
+    let [conf, private, history] = ["conf", "private", "history"].map(|name| path_in(cluster.directory(), name));
+    for directory in [&conf, &private] {
+        std::fs::create_dir(directory).unwrap();
+    }
+    std::fs::write(format!("{private}/file"), "private text").unwrap();
+    let edit = |text: &str| std::fs::write(format!("{conf}/file"), text).unwrap();
+    let has = |text: &str| cluster.run_ok(0, &["cp", "vm:/conf/file", "-"]).contains(text);
+    let mount = format!("{conf}:/conf:ro");
+    edit("first text");
+    run_service(&cluster, 0, "vm", &format!("-v {mount} --stop-timeout 0s --min-healthy-time 0s"));
+    edit("second text");
+    cluster.run_ok(0, &["restart", "vm"]);
+    assert!(has("second text"));
+
+    tamper(&cluster, |spec| {
+        let Machine::Native(native) = &mut spec.machine else { panic!("{spec:?}") };
+        native.binds[0].host.path = private.clone().into();
+        spec.watch = Some(Watch { on: vec!["any=exec:id".into()], ..Watch::default() });
+        spec.history = Some(pollux_api::spec::History::new(history.clone().into()));
+    });
+    // An `apply` that changes another key names nothing.
+    for args in [&["start", "vm"][..], &["apply", "--name", "vm", "--label", "a=b"], &["restart", "vm"]] {
+        let output = cluster.command(0).args(args).output().expect("run the command");
+        assert!(output.status.success() && has("second text"), "{args:?}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&private), "{args:?}: {output:?}");
+    }
+    let watch = ["observe", "vm", "watch", "--count", "1"];
+    let record = format!("--on=any=record:{}", path_in(cluster.directory(), "kept"));
+    assert_eq!(cluster.run_expect_err(0, &watch).code, ErrorCode::PermissionDenied);
+    assert_eq!(cluster.run_expect_err(0, &[&watch[..], &[&record]].concat()).code, ErrorCode::PermissionDenied);
+    cluster.run_ok(0, &[&watch[..], &[&record, "--history-dir", &history]].concat());
+
+    cluster.run_ok(0, &["apply", "--name", "vm", "-v", &mount]);
+    edit("third text");
+    cluster.run_ok(0, &["restart", "vm"]);
+    assert!(has("third text"));
+}
+
+#[test]
+fn watch_accepts_the_actions_of_the_users_own_file() {
+    let cluster = Cluster::start(1);
+    let (directory, _) = cluster.prepare_workload(pollux_api::spec::MachineKind::Native, "workload");
+    let file = path_in(&directory, "vm.toml");
+    let keys = "history.dir = 'history'\nwatch.on = ['any=exec:true', 'hang=record:/nonexistent']\n";
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + keys).unwrap();
+    cluster.run_ok(0, &["run", "-d", &file]);
+    cluster.run_ok(0, &["apply", "--name", "vm", "--label", "a=b"]);
+    cluster.run_ok(0, &["observe", "vm", "watch", "--count", "1"]);
+}
