@@ -54,10 +54,17 @@ pub struct ClaimArgs {
 }
 
 impl ClaimArgs {
-    fn open(&self, global: &GlobalArgs) -> Result<ClusterStore> {
+    /// Calls `work` with the store. The daemon has chosen the paths of the cluster's own, so they get only its rights.
+    fn with_store<T: Send>(
+        &self,
+        global: &GlobalArgs,
+        work: impl FnOnce(&mut ClusterStore) -> Result<T> + Send,
+    ) -> Result<T> {
         match &self.store {
-            Some(store) => Ok(ClusterStore::open(store, &Policy::from_environment(), None)?),
-            None => Ok(global.host_state_dir().store(&global.require_config()?)?),
+            Some(store) => work(&mut ClusterStore::open(store, &Policy::from_environment(), None)?),
+            None => {
+                daemon::as_owner(global, |global| work(&mut global.host_state_dir().store(&global.require_config()?)?))
+            }
         }
     }
 }
@@ -71,7 +78,7 @@ pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
         }
         StoreCommand::Show(args) => {
             let name = &args.name;
-            let latest_claim = args.open(global)?.latest_claim(&args.name)?;
+            let latest_claim = args.with_store(global, |store| Ok(store.latest_claim(name)?))?;
             let text = match &latest_claim {
                 Some(claim) if claim.is_tombstone() => {
                     format!("{name}: stopped before generation {}", claim.generation)
@@ -83,14 +90,16 @@ pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
             let holder = latest_claim.filter(|claim| !claim.is_tombstone()).map(|claim| claim.holder);
             global.print(&json!({ "name": name, "generation": generation, "holder": holder }), text)
         }
-        StoreCommand::Forget { claim: args, all: false } => match release_claim(&mut args.open(global)?, &args.name)? {
-            Some(Claim { vm, generation, holder, .. }) => {
-                global.print_message(format_args!("{vm}: released generation {generation} of {holder}"))
+        StoreCommand::Forget { claim: args, all: false } => {
+            match args.with_store(global, |store| release_claim(store, &args.name))? {
+                Some(Claim { vm, generation, holder, .. }) => {
+                    global.print_message(format_args!("{vm}: released generation {generation} of {holder}"))
+                }
+                None => global.print_message(format_args!("{}: no replica holds it", args.name)),
             }
-            None => global.print_message(format_args!("{}: no replica holds it", args.name)),
-        },
+        }
         StoreCommand::Forget { claim: args, all: true } => {
-            let removed = args.open(global)?.forget(&args.name)?;
+            let removed = args.with_store(global, |store| Ok(store.forget(&args.name)?))?;
             global.print_message(format_args!("{}: removed {removed} generations", args.name))
         }
     }

@@ -2,10 +2,11 @@
 
 use super::gateway::run_service;
 use crate::common::cluster::Cluster;
-use crate::common::path_in;
+use crate::common::{free_port, path_in, run_expect_err, run_ok, successful_output};
 use pollux_api::ErrorCode;
 use pollux_api::archive::Archive;
 use pollux_api::spec::{Machine, Spec, Watch};
+use std::process::Command;
 
 /// Changes the specification of `vm` through the API, as the holder of a token can.
 fn tamper(cluster: &Cluster, change: impl FnOnce(&mut Spec)) {
@@ -68,4 +69,21 @@ fn watch_accepts_the_actions_of_the_users_own_file() {
     cluster.run_ok(0, &["run", "-d", &file]);
     cluster.run_ok(0, &["apply", "--name", "vm", "--label", "a=b"]);
     cluster.run_ok(0, &["observe", "vm", "watch", "--count", "1"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_opens_the_clusters_store_with_the_rights_of_the_daemon() {
+    let temporary = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temporary.path();
+    let address = format!("127.0.0.1:{}", free_port());
+    run_ok(dir, &["cluster", "init", "--no-start", "--address", &address, "--store", &path_in(dir, "store")]);
+    let run_script = |script| successful_output(Command::new("sh").args(["-ec", script]).current_dir(dir));
+    run_script("chmod 755 .; chmod 700 store; chown -R 12345:12345 host");
+    for command in ["show", "forget"] {
+        let (_, error) = run_expect_err(dir, &["cluster", "store", command, "web"]);
+        assert_eq!(error.code, ErrorCode::PermissionDenied, "{error}");
+    }
+    run_script("chown -R 12345:12345 store");
+    run_ok(dir, &["cluster", "store", "show", "web"]);
 }
