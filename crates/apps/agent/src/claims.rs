@@ -6,13 +6,15 @@
 //! Invariant: a writable pod serves one connection at a time, and does not write the same data to a claim twice. Two pods
 //! may both take themselves for the leader, and the second must not empty a claim that the first has reported as complete.
 
-use crate::{read_pod_ip, read_record_key, termination};
+use crate::{lock, read_pod_ip, read_record_key, termination};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::{ChunkReader, ChunkWriter, Error, ErrorCode, Response, enable_keepalive, wire};
 use pollux_daemon::RecordKey;
 use pollux_kubernetes::pod::{CLAIMS_DIR, TEMP_DIR, TRANSFER_PORT};
 use pollux_storage::volume::{pack_file_system, unpack_file_system};
-use pollux_trust::{Accepted, DerivedKey, HANDSHAKE_TIMEOUT, Peer, Role, Service, Stream, Trust};
+use pollux_trust::{
+    Accepted, DerivedKey, HANDSHAKE_TIMEOUT, HandshakeLimit, Peer, PendingPeer, Role, Service, Stream, Trust,
+};
 use pollux_vmm::{ErrorExt, error_line};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -20,12 +22,14 @@ use std::io::{BufReader, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tempfile::TempDir;
 
 /// How long the transfer pod waits for a client that neither sends nor receives.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Connections that have not authenticated.
+const MAX_HANDSHAKES: usize = 64;
 /// The names of both ends, and the purposes of their keys.
 const SERVER: &str = "transfer-server";
 const CLIENT: &str = "transfer-client";
@@ -120,43 +124,45 @@ struct Server {
     /// Outlives a restart of the container.
     temp_dir: PathBuf,
     is_writable: bool,
+    /// Held while a writable pod serves a connection.
+    writer: Mutex<()>,
 }
 
 impl Server {
     fn new(secret: RecordKey, claims_dir: PathBuf, temp_dir: PathBuf, is_writable: bool) -> Result<Self> {
-        Ok(Self { identity: Identity::new(secret, SERVER, CLIENT, &temp_dir)?, claims_dir, temp_dir, is_writable })
+        Ok(Self {
+            identity: Identity::new(secret, SERVER, CLIENT, &temp_dir)?,
+            claims_dir,
+            temp_dir,
+            is_writable,
+            writer: Mutex::default(),
+        })
     }
 
     fn run(self: Arc<Self>, listener: &TcpListener) -> Result<()> {
-        loop {
-            let (socket, _) = listener.accept().context("cannot accept a connection")?;
-            let stream = match self.authenticate(socket) {
-                Ok(stream) => stream,
-                // A probe of kubelet closes its connection at once.
-                Err(error) => {
-                    tracing::debug!(%error, "cannot authenticate a client");
-                    continue;
-                }
-            };
-            let server = self.clone();
-            let serve = move || {
-                if let Err(error) = server.serve(stream) {
+        HandshakeLimit::new(MAX_HANDSHAKES, None)?.serve(
+            "claim",
+            || listener.accept(),
+            move |socket, peer: &PendingPeer| {
+                let stream = match self.authenticate(socket, peer) {
+                    Ok(stream) => stream,
+                    Err(error) => return tracing::debug!(%error, "cannot authenticate a client"),
+                };
+                // Keepalives do not find a client that has lost power while data was on its way to it. The successor of
+                // such a reader must not wait for that connection.
+                let _writer = self.is_writable.then(|| lock(&self.writer));
+                if let Err(error) = self.serve(stream) {
                     tracing::warn!("{}", error_line(error.as_ref()));
                 }
-            };
-            if self.is_writable {
-                serve();
-            } else {
-                // Keepalives do not find a client that has lost power while data was on its way to it. Its successor
-                // must not wait for that connection.
-                std::thread::Builder::new().name("claim".into()).spawn(serve)?;
-            }
-        }
+            },
+        )
     }
 
-    fn authenticate(&self, socket: TcpStream) -> Result<Stream> {
+    fn authenticate(&self, socket: TcpStream, peer: &PendingPeer) -> Result<Stream> {
         enable_keepalive(&socket)?;
-        match self.identity.trust.accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT)? {
+        let accepted = self.identity.trust.accept(socket, Service::Daemon, HANDSHAKE_TIMEOUT)?;
+        peer.mark_authenticated()?;
+        match accepted {
             Accepted::Stream(stream) => Ok(stream),
             Accepted::Joined(_) => unreachable!("this process issues no token"),
         }
@@ -308,5 +314,12 @@ mod tests {
             assert!(pod.open(SECRET, &request).is_err(), "{request:?}");
         }
         assert!(pod.has("file"));
+    }
+
+    #[test]
+    fn idle_connections_do_not_delay_a_client() {
+        let pod = TransferPod::start("file", false);
+        let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(pod.address).unwrap()));
+        assert!(matches!(pod.open(SECRET, &read("data")).unwrap().0, Response::Attached));
     }
 }

@@ -11,6 +11,7 @@
 //! - [`Trust::connect`], [`Trust::accept`]: turn a TCP connection into an authenticated [`Stream`] for a
 //!   [`Service`].
 //! - [`Policy`]: decides from the address whether a connection uses TLS or plaintext.
+//! - [`HandshakeLimit`]: bounds the connections of a listener until their peers have authenticated.
 //!
 //! Invariants: a peer gets a [`Stream`] only if its key is known in a [`Role`] that the service allows. An
 //! unauthenticated peer can consume only bounded time and memory.
@@ -38,7 +39,9 @@ pub use handshake::{AcceptError, Accepted, ConnectError, JoinError, Service, Tok
 pub use invite::{Invitation, IssuedToken};
 pub use key::{DerivedKey, KeyError, PublicKey};
 pub use known::{KnownPeers, KnownPeersError, Peer, Role};
-pub use limit::{ConnectionLimit, ConnectionPermit};
+pub use limit::{
+    ConnectionLimit, ConnectionPermit, HandshakeLimit, PendingPeer, may_log_rejection, prepare_for_bursts,
+};
 pub use policy::{Channel, PlaintextMode, Policy};
 pub use stream::Stream;
 pub use token::{Token, TokenError};

@@ -61,10 +61,15 @@ impl Acceptor for MemberAcceptor {
     fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         if !self.policy.is_plaintext(stream.peer_addr()?.ip())
             && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.store.clone())
+            && pollux_trust::may_log_rejection()
         {
             tracing::warn!(error = %error_line(&error), "cannot read the cluster's members");
         }
         self.policy.handshake(stream)
+    }
+
+    fn known_peers(&self) -> Option<pollux_trust::Trust> {
+        self.policy.known_peers()
     }
 }
 
@@ -83,6 +88,7 @@ pub fn run(args: &WitnessArgs, global: &GlobalArgs) -> Result<()> {
     }
     let directory = open_or_create(&dir)?;
     let listener = TcpListener::bind(&args.listen).with_context(|| format!("cannot listen on {}", args.listen))?;
+    pollux_trust::prepare_for_bursts(&listener).context("cannot raise the limits of the listener")?;
     let address = listener.local_addr()?;
     let policy = args.trust.policy();
     let store = format!("witness:{address}");

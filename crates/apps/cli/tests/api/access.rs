@@ -284,3 +284,12 @@ fn replica_buffers_no_message_from_a_reader_of_its_log() {
     session.write_all(b"{").expect("start a message");
     session.read_to_end(&mut Vec::new()).expect("the first byte of a message ends the session");
 }
+
+#[test]
+fn idle_connections_do_not_lock_out_a_client_with_the_same_address() {
+    let api = Api::start(1);
+    let address = api.urls[0].trim_start_matches("https://");
+    let _idle = Vec::from_iter((0..300).map(|_| TcpStream::connect(address).expect("connect")));
+    assert_eq!(api.json(0, "GET /v1/role"), "admin");
+    assert_eq!(api.send(0, "GET /v1/role", "unknown").headers()["connection"], "close");
+}

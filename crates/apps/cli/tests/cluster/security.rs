@@ -8,8 +8,11 @@ use crate::common::{TIMEOUT, eventually};
 use pollux_api::spec::MachineKind;
 use pollux_daemon::HostDir;
 use pollux_trust::{ConnectError, Service, Trust};
-use std::io::{Read, Write};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
 
 #[test]
 fn daemon_rejects_unauthenticated_peers() {
@@ -73,4 +76,45 @@ fn daemon_does_not_start_with_an_unusable_key() {
     std::fs::set_permissions(key, std::os::unix::fs::PermissionsExt::from_mode(0o660)).expect("change the key's mode");
     let error = cluster.restart_host(0).expect_err("the daemon exits");
     assert!(format!("{error:#}").contains("chmod 600"), "{error:#}");
+}
+
+/// Replaces each connection that the server has closed.
+fn renew_idle_connections(connections: &mut Vec<TcpStream>, address: &str, header: &[u8]) {
+    connections.retain(|socket| socket.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
+    while connections.len() < 140 {
+        let mut socket = TcpStream::connect(address).expect("connect to the daemon");
+        // The daemon may have closed this one too.
+        let _ = socket.write_all(header);
+        socket.set_nonblocking(true).expect("set up the socket");
+        connections.push(socket);
+    }
+}
+
+#[test]
+fn idle_connections_do_not_prevent_a_new_backup() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit of open files");
+    let cluster = Cluster::start(3);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    let mut floods = Vec::new();
+    for host in 0..3 {
+        let config = HostDir(cluster.host_dir(host)).read_config().unwrap().expect("the host is a cluster member");
+        // Some send nothing, and the others stop within the header.
+        floods.extend([&b""[..], b"PLXS"].map(|header| (Vec::new(), config.address.clone(), header)));
+    }
+    let mut renew_all = move || {
+        for (connections, address, header) in &mut floods {
+            renew_idle_connections(connections, address, header);
+        }
+    };
+    renew_all();
+    let (_running, stopped) = channel::<()>();
+    std::thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+            renew_all();
+        }
+    });
+    cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, crate::common::Signal::KILL));
+    service.check();
 }

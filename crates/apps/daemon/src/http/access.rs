@@ -6,7 +6,7 @@
 //! - A web page of another origin can neither read a response nor cause a change. No response has a CORS header, and a
 //!   browser never sends the token by itself, because it is no cookie.
 
-use super::caller::{Caller, Peer, denied};
+use super::caller::{Caller, ConnectionPermit, Peer, denied};
 use super::{ApiError, App, audit, dashboard, readiness};
 use crate::requests::tokens;
 use axum::Json;
@@ -88,6 +88,9 @@ async fn respond(app: App, mut request: Request, next: Next) -> Result<Response,
     }
     let peer = request.extensions().get::<Peer>().ok_or_else(|| denied("its sender is unknown"))?;
     let caller = authenticate(&app, *peer, request.headers())?;
+    if let Some(connection) = request.extensions().get::<ConnectionPermit>() {
+        connection.mark_authenticated()?;
+    }
     request.extensions_mut().insert(caller.clone());
     if is_read {
         return Ok(next.run(request).await);
@@ -119,10 +122,15 @@ fn with_timeout(body: axum::body::Body) -> axum::body::Body {
 pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
     let is_readiness_check =
         request.uri().path() == readiness::PATH && (is_read(&request) || request.method() == Method::OPTIONS);
+    let connection = request.extensions().get::<ConnectionPermit>().cloned();
     let mut response = match is_readiness_check {
         true => next.run(request).await,
         false => to_json_error(respond(app, request, next).await.into_response()).await,
     };
+    // The deadline of such a connection could otherwise interrupt a later request.
+    if connection.is_some_and(|connection| !connection.is_authenticated()) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     if response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }

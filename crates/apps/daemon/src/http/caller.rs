@@ -2,11 +2,14 @@
 
 use super::App;
 use pollux_api::{Error, ErrorCode, TokenInfo, TokenRole};
+use pollux_trust::{ConnectionLimit, PendingPeer};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
+/// One address cannot use up the limit of the TCP listener.
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// How often an open stream checks that its token is still valid.
 const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -19,7 +22,45 @@ pub(super) enum Peer {
 }
 
 /// Counts a connection against its listener's limit for as long as any clone exists.
-pub(super) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
+pub(super) type ConnectionPermit = Arc<ConnectionSlot>;
+
+#[derive(Debug)]
+pub(super) enum ConnectionSlot {
+    Unix {
+        _permit: OwnedSemaphorePermit,
+    },
+    /// It has a `permit` of `limit` from its first request with a valid token on.
+    Tcp {
+        peer: PendingPeer,
+        limit: ConnectionLimit,
+        permit: OnceLock<pollux_trust::ConnectionPermit>,
+    },
+}
+
+impl ConnectionSlot {
+    pub(super) fn is_authenticated(&self) -> bool {
+        match self {
+            Self::Unix { .. } => true,
+            Self::Tcp { permit, .. } => permit.get().is_some(),
+        }
+    }
+
+    /// Fails if the listener or the peer's address has too many authenticated connections.
+    pub(super) fn mark_authenticated(&self) -> Result<(), Error> {
+        if let Self::Tcp { peer, limit, permit } = self
+            && permit.get().is_none()
+        {
+            let refused = || {
+                Error::new(ErrorCode::Failed, "cannot serve the request: the daemon has too many connections")
+                    .hint("close some, or try again")
+            };
+            let new = limit.try_acquire_for(peer.address().ip(), MAX_CONNECTIONS_PER_ADDRESS).ok_or_else(refused)?;
+            peer.mark_authenticated().map_err(|_| refused())?;
+            permit.get_or_init(|| new);
+        }
+        Ok(())
+    }
+}
 
 /// The authenticated sender of a request.
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 //! state directory says so.
 
 use super::audit::AuditLog;
-use super::caller::{ConnectionPermit, Peer};
+use super::caller::{ConnectionPermit, ConnectionSlot, Peer};
 use super::{App, AppState, certificates};
 use crate::host::config::HostDir;
 use crate::requests::handler::Handler;
@@ -15,12 +15,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use pollux_api::{Certificate, Error, ListenerSettings, paths};
 use pollux_store::ClusterStore;
+use pollux_trust::{ConnectionLimit, HandshakeLimit};
 use pollux_vmm::{ErrorExt, error_line};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Weak};
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
@@ -31,9 +31,9 @@ use tokio_rustls::TlsAcceptor;
 const SETTINGS_FILE: &str = "api.json";
 /// Each listener has its own limit, so that no remote client can lock the local ones out. A session uses two threads.
 const MAX_CONNECTIONS: usize = 200;
-/// One address cannot use up the limit of the TCP listener.
-const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
-/// How long a client may take for the TLS handshake, and for the head of each request.
+/// TCP connections that have not sent a valid token, from the addresses that have recently sent one.
+const MAX_HANDSHAKES: usize = 256;
+/// How long a client may take from connecting to its first valid token, and for the head of each request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after an error such as `EMFILE`, and after a failure to listen.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -93,7 +93,10 @@ pub(crate) fn serve(handler: Handler<Authenticated<ClusterStore>>) -> io::Result
         let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         while let Ok(permit) = limit.clone().acquire_owned().await {
             match socket.accept().await.and_then(|(stream, _)| Ok((Peer::Unix(stream.peer_cred()?.uid()), stream))) {
-                Ok((peer, stream)) => _ = tokio::spawn(app.clone().serve_connection(stream, peer, permit.into())),
+                Ok((peer, stream)) => {
+                    let permit = Arc::new(ConnectionSlot::Unix { _permit: permit });
+                    tokio::spawn(app.clone().serve_connection(stream, peer, permit));
+                }
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
             }
         }
@@ -121,34 +124,34 @@ impl App {
         }
     }
 
-    async fn accept_tls(self, socket: TcpListener, tls: TlsAcceptor) {
-        let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let mut open = BTreeMap::<IpAddr, Vec<Weak<_>>>::new();
-        while let Ok(permit) = limit.clone().acquire_owned().await {
-            let Ok((stream, address)) = socket.accept().await else {
+    async fn accept_tls(self, socket: TcpListener, tls: TlsAcceptor, handshakes: HandshakeLimit) {
+        let limit = ConnectionLimit::new(MAX_CONNECTIONS);
+        loop {
+            let accepted = socket.accept().await;
+            let Ok((peer, stream)) =
+                accepted.and_then(|(stream, address)| Ok((handshakes.admit(&stream, address)?, stream)))
+            else {
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             };
-            for permits in open.values_mut() {
-                permits.retain(|permit| permit.strong_count() > 0);
-            }
-            open.retain(|_, permits| !permits.is_empty());
-            let own = open.entry(address.ip()).or_default();
-            let permit = ConnectionPermit::new(permit);
-            if own.len() >= MAX_CONNECTIONS_PER_ADDRESS
-                || stream.set_nodelay(true).is_err()
-                || pollux_api::enable_keepalive(&stream).is_err()
-            {
+            if stream.set_nodelay(true).is_err() || pollux_api::enable_keepalive(&stream).is_err() {
                 continue;
             }
-            own.push(Arc::downgrade(&permit));
             let app = self.clone();
-            let handshake = tokio::time::timeout(HEAD_TIMEOUT, tls.accept(stream));
+            let tls = tls.clone();
+            let limit = limit.clone();
             tokio::spawn(async move {
-                if let Ok(Ok(stream)) = handshake.await {
+                if stream.readable().await.is_ok() {
+                    peer.mark_active();
+                }
+                if let Ok(stream) = tls.accept(stream).await {
+                    let address = peer.address();
+                    let permit = Arc::new(ConnectionSlot::Tcp { peer, limit, permit: OnceLock::new() });
                     app.serve_connection(stream, Peer::Tcp(address), permit).await;
                 }
             });
+            // The tasks of closed connections must exit as fast as new ones start.
+            tokio::task::yield_now().await;
         }
     }
 
@@ -172,9 +175,12 @@ impl App {
             .clone()
             .map_or_else(|| certificates::issue(&saved.authority, &config.name.0, names), Ok);
         let tls = TlsAcceptor::from(certificates::server_config(&certificate?)?);
+        let handshakes = HandshakeLimit::with_timeout(MAX_HANDSHAKES, None, HEAD_TIMEOUT)
+            .map_err(|error| Error::from_chain(&error))?;
         let bind = |address| {
             let socket = std::net::TcpListener::bind(address)?;
             socket.set_nonblocking(true)?;
+            pollux_trust::prepare_for_bursts(&socket)?;
             Ok((socket.local_addr()?, TcpListener::from_std(socket)?))
         };
         let (address, socket) = bind(settings.address).map_err(|error: io::Error| {
@@ -191,7 +197,7 @@ impl App {
             state.api_url = Some(format!("https://{host}:{}", address.port()));
             state.wakeup.must_read_store = true;
         });
-        Ok(TcpServer { task: tokio::spawn(self.clone().accept_tls(socket, tls)), saved })
+        Ok(TcpServer { task: tokio::spawn(self.clone().accept_tls(socket, tls, handshakes)), saved })
     }
 
     /// Applies the settings of an earlier daemon. Their address may not exist yet while the host boots.

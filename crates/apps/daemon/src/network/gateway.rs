@@ -12,7 +12,7 @@ use pollux_api::shared_port::{self, SharedListener};
 use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, Response, wire};
 use pollux_fs::FileVersion;
 use pollux_switch::{Control, Remote, StopHandle, Switch};
-use pollux_trust::{Accepted, ConnectError, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
+use pollux_trust::{Accepted, ConnectError, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
 use pollux_vmm::egress::AddressSource;
 use pollux_vmm::{ErrorExt, error_line};
 use std::collections::BTreeMap;
@@ -33,6 +33,7 @@ const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(900);
 /// How long the gateway keeps forwarding after a termination signal. The host's primaries hand over meanwhile, and a
 /// frame that is lost then costs a retransmission timeout.
 const EXIT_DELAY: Duration = Duration::from_secs(1);
+/// Connections from the addresses of members that have not authenticated.
 const MAX_HANDSHAKES: usize = 128;
 const MAX_CONNECTION_GROUPS: usize = 1000;
 /// Replicas on this host, and links.
@@ -44,6 +45,7 @@ struct Gateway {
     control: Control,
     address: Ipv4Addr,
     max_connections: usize,
+    handshakes: HandshakeLimit,
     /// The plan, and the version of its file.
     plan: Mutex<(Plan, FileVersion)>,
     /// Why the last attempt failed, for each host whose gateway runs.
@@ -76,11 +78,13 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let switch = Switch::bind(switch).map_err(io::Error::other)?;
     let listener = SharedListener::bind(dir.path(), shared_port::GATEWAY)?;
     let plan = Default::default();
+    let handshakes = HandshakeLimit::new(MAX_HANDSHAKES, Some(dir.trust()))?;
     let gateway = Arc::new(Gateway {
         dir,
         control: switch.control(),
         address: address.ip,
         max_connections,
+        handshakes,
         plan,
         link_errors: Default::default(),
     });
@@ -188,26 +192,21 @@ impl Gateway {
     }
 
     fn accept_links(self: Arc<Self>, accept: impl Fn() -> io::Result<(TcpStream, SocketAddr)>) {
-        let limit = ConnectionLimit::new(MAX_HANDSHAKES);
-        loop {
-            let Ok((socket, peer_address)) = accept() else {
-                // Errors such as `EMFILE` are temporary.
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            };
-            let (Some(permit), gateway) = (limit.try_acquire(), self.clone()) else { continue };
-            // If no thread can be spawned, the peer is disconnected and retries.
-            let _ = spawn("handshake", move || {
-                let _permit = permit;
-                if let Err(error) = gateway.accept_link(socket) {
-                    tracing::info!(%peer_address, error = %error_line(&error), "cannot accept a link");
-                }
-            });
-        }
+        let gateway = self.clone();
+        self.handshakes.serve("handshake", accept, move |socket, peer: &PendingPeer| {
+            if let Err(error) = gateway.accept_link(socket, peer)
+                && peer.may_log()
+            {
+                tracing::info!(peer_address = %peer.address(), error = %error_line(&error), "cannot accept a link");
+            }
+        })
     }
 
-    fn accept_link(&self, socket: TcpStream) -> io::Result<()> {
-        match self.dir.trust().accept(socket, Service::GatewayLink, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
+    fn accept_link(&self, socket: TcpStream, peer: &PendingPeer) -> io::Result<()> {
+        let trust = self.dir.trust();
+        let accepted = trust.accept(socket, Service::GatewayLink, HANDSHAKE_TIMEOUT).map_err(io::Error::other)?;
+        peer.mark_authenticated()?;
+        match accepted {
             Accepted::Stream(link) if link.peer().has_any_role(&[Role::Host]) => self.add_link(link),
             Accepted::Stream(link) => self.control.add_ingress_link(link),
             Accepted::Joined(_) => Ok(()),

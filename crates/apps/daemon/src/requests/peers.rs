@@ -10,45 +10,40 @@ use crate::requests::handler::Handler;
 use crate::store::records::{self, Store};
 use pollux_api::server::HandlerResult;
 use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, shared_port, wire};
-use pollux_trust::{Accepted, ConnectionLimit, ConnectionPermit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
+use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
 use pollux_vmm::{ErrorExt, error_line};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
 
-/// Maximum number of concurrent connections, including streaming sessions.
+/// Connections from the addresses of members that have neither authenticated nor been passed on.
+const MAX_HANDSHAKES: usize = 1024;
+/// Maximum number of authenticated connections, including streaming sessions.
 const MAX_CONNECTIONS: usize = 128;
 /// Readers of logs have a limit of their own, because a token with the role `read` can open any number.
 const MAX_LOG_SESSIONS: usize = 128;
 
 /// Serves `listener` on background threads.
-pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::Result<()> {
+pub(crate) fn serve(listener: TcpListener, mut handler: Handler<impl Store>) -> io::Result<()> {
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     let log_limit = ConnectionLimit::new(MAX_LOG_SESSIONS);
-    let accept = move || {
-        loop {
-            let Ok((socket, peer_address)) = listener.accept() else {
-                // Errors such as `EMFILE` are temporary.
-                std::thread::sleep(Duration::from_millis(100));
-                continue;
-            };
-            let (Some(permit), mut handler) = (limit.try_acquire(), handler.clone()) else { continue };
-            let log_limit = log_limit.clone();
-            // If no thread can be spawned, the peer is disconnected and may retry.
-            let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
-                if let Err(error) = respond(socket, permit, &log_limit, &mut handler) {
-                    tracing::info!(%peer_address, error = %error_line(&error), "cannot respond to a peer");
-                }
-            });
+    pollux_trust::prepare_for_bursts(&listener)?;
+    let handshakes = HandshakeLimit::new(MAX_HANDSHAKES, Some(handler.dir.trust()))?;
+    let handle = move |socket, peer: &PendingPeer| {
+        if let Err(error) = respond(socket, peer, &limit, &log_limit, &mut handler)
+            && peer.may_log()
+        {
+            tracing::info!(peer_address = %peer.address(), error = %error_line(&error), "cannot respond to a peer");
         }
     };
+    let accept = move || handshakes.serve("peer", || listener.accept(), handle);
     std::thread::Builder::new().name("peers".into()).spawn(accept).map(drop)
 }
 
 fn respond(
     socket: TcpStream,
-    permit: ConnectionPermit,
+    pending: &PendingPeer,
+    limit: &ConnectionLimit,
     log_limit: &ConnectionLimit,
     handler: &mut Handler<impl Store>,
 ) -> io::Result<()> {
@@ -67,6 +62,9 @@ fn respond(
             }
             Accepted::Stream(_) | Accepted::Joined(_) => return Ok(()),
         };
+    pending.mark_authenticated()?;
+    // The peer tries again.
+    let Some(permit) = limit.try_acquire() else { return Ok(()) };
     remote::set_timeouts(&stream, Some(remote::TIMEOUT))?;
     let (request, _) = wire::receive(&mut BufReader::new(&stream))?;
     if let Request::Heartbeat(first) = request {

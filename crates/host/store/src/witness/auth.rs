@@ -31,9 +31,15 @@ impl Acceptor for Policy {
                 "the client has joined with a token and will reconnect",
             )),
             Err(error) => {
-                tracing::warn!("client rejected: {}", error.to_line());
+                if pollux_trust::may_log_rejection() {
+                    tracing::warn!("client rejected: {}", error.to_line());
+                }
                 Err(io::Error::new(ErrorKind::PermissionDenied, error))
             }
         }
+    }
+
+    fn known_peers(&self) -> Option<pollux_trust::Trust> {
+        Some(self.trust().clone())
     }
 }

@@ -4,15 +4,15 @@
 //! and synced before they get their name, and a claim (a request to become primary) requires the store ID file and the
 //! preceding claim. The witness can therefore be killed at any time, run out of disk space, and restart.
 //!
-//! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`] authenticates
-//! clients, and [`super::message`] defines the protocol.
+//! Each connection has a thread and timeouts; at most [`MAX_CONNECTIONS`] are authenticated. An [`Acceptor`]
+//! authenticates clients, and [`super::message`] defines the protocol.
 
 use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, WireChange, receive, send};
 use crate::directory::{DirectoryError, DirectoryStore};
 use pollux_arbiter::kv::{KvStore, StoreRevision, WriteOutcome, validate_key};
 use pollux_arbiter::relocation::{Change, Item, Movable};
 use pollux_arbiter::{Arbiter, Decision, decode, decode_marker, encode, encode_marker, validate_name};
-use pollux_trust::ConnectionLimit;
+use pollux_trust::{ConnectionLimit, ConnectionPermit, HandshakeLimit, PendingPeer, Trust};
 use pollux_types::{Generation, Hint};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -21,6 +21,9 @@ use std::time::{Duration, Instant};
 
 /// Far more than the hosts of a cluster need, and few enough for one process.
 pub const MAX_CONNECTIONS: usize = 1024;
+/// Connections from the addresses of members that have not authenticated. In a failover, all replicas of a host connect
+/// at once.
+const MAX_HANDSHAKES: usize = 1024;
 /// An idle connection is closed after this time. The client reconnects for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a client may take to read a response.
@@ -50,6 +53,11 @@ pub trait Acceptor: Send + Sync {
     fn session_lifetime(&self) -> Duration {
         SESSION_LIFETIME
     }
+
+    /// Returns the trust directory whose peers' addresses have places of their own before they authenticate.
+    fn known_peers(&self) -> Option<Trust> {
+        None
+    }
 }
 
 /// Accepts every client, without encryption.
@@ -64,7 +72,7 @@ impl Acceptor for PlainAcceptor {
 
 /// Serves `store` to the clients that `accept` returns and `acceptor` admits, until the process exits.
 ///
-/// Fails only at the start, if the sweeper thread cannot be started.
+/// Fails only at the start, if a thread cannot be started.
 pub fn serve(
     accept: impl Fn() -> io::Result<(TcpStream, SocketAddr)>,
     store: &DirectoryStore,
@@ -82,38 +90,28 @@ pub fn serve(
         }
     })?;
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
-    loop {
-        let (stream, peer) = match accept() {
-            Ok(accepted) => accepted,
-            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
-            Err(error) => {
-                // A lack of descriptors is transient.
-                tracing::warn!(%error, "cannot accept a connection");
-                std::thread::sleep(Duration::from_millis(100));
-                continue;
-            }
-        };
-        let Some(permit) = limit.try_acquire() else {
-            tracing::warn!(%peer, "connection refused: limit of {MAX_CONNECTIONS} connections reached");
-            continue;
-        };
-        let acceptor = Arc::clone(&acceptor);
-        let mut store = store.clone();
-        let spawned = std::thread::Builder::new().name("witness".into()).spawn(move || {
-            let _permit = permit;
-            if let Err(error) = serve_connection(stream, &*acceptor, &mut store, started_at) {
-                tracing::debug!(%peer, %error, "connection closed");
-            }
-        });
-        // Only this connection is dropped, and its client retries.
-        if let Err(error) = spawned {
-            tracing::warn!(%peer, %error, "connection refused: cannot spawn a thread");
+    let mut store = store.clone();
+    let handshakes = HandshakeLimit::new(MAX_HANDSHAKES, acceptor.known_peers())?;
+    handshakes.serve("witness", accept, move |stream, peer: &PendingPeer| {
+        if let Err(error) = serve_connection(stream, || admit(peer, &limit), &*acceptor, &mut store, started_at) {
+            tracing::debug!(peer = %peer.address(), %error, "connection closed");
         }
+    })
+}
+
+/// Moves a connection to the limit of the authenticated ones.
+fn admit(peer: &PendingPeer, limit: &ConnectionLimit) -> io::Result<ConnectionPermit> {
+    peer.mark_authenticated()?;
+    let permit = limit.try_acquire();
+    if permit.is_none() && pollux_trust::may_log_rejection() {
+        tracing::warn!(peer = %peer.address(), "connection refused: limit of {MAX_CONNECTIONS} connections reached");
     }
+    permit.ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
 }
 
 fn serve_connection(
     stream: TcpStream,
+    admit: impl FnOnce() -> io::Result<ConnectionPermit>,
     acceptor: &dyn Acceptor,
     store: &mut DirectoryStore,
     started_at: Instant,
@@ -125,6 +123,7 @@ fn serve_connection(
     let accepted_at = Instant::now();
     let mut preamble = [0; PREAMBLE.len()];
     stream.read_exact(&mut preamble)?;
+    let _permit = admit()?;
     stream.write_all(&[&PREAMBLE[..], &store.id().0].concat())?;
     stream.flush()?;
     if preamble != PREAMBLE {

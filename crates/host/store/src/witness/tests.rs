@@ -249,3 +249,16 @@ fn path_traversal_is_rejected() {
     assert!(client.remove_claims("../x", Generation(u64::MAX)).is_err());
     assert!(client.get("../x").is_err());
 }
+
+#[test]
+fn idle_connections_do_not_lock_a_client_out() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    DirectoryStore::init(directory.path()).expect("initialize the store");
+    let store = DirectoryStore::open(directory.path()).expect("open the store");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    pollux_trust::prepare_for_bursts(&listener).expect("raise the limits");
+    let address = listener.local_addr().expect("get the local address").to_string();
+    std::thread::spawn(move || serve(|| listener.accept(), &store, Arc::new(PlainAcceptor)));
+    let _idle = Vec::from_iter((0..MAX_CONNECTIONS + 16).map(|_| TcpStream::connect(&address).expect("connect")));
+    assert_eq!(open(&address).list("").expect("list the entries").0, []);
+}

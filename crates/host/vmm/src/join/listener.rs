@@ -17,20 +17,16 @@ use pollux_codec::message::WireMessage;
 use pollux_io::link;
 use pollux_io::link::{Deadline, LinkReader, LinkSender};
 use pollux_protocol::pairing::AUTH_TIMEOUT;
-use pollux_trust::{Policy, Service};
-use std::io::ErrorKind;
+use pollux_trust::{ConnectionLimit, HandshakeLimit, PendingPeer, Policy, Service};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Maximum number of connections being handled or rejected. Further ones wait in the kernel's backlog.
-const MAX_CONNECTIONS: usize = 32;
-/// Connections beyond this number are rejected without authentication.
-const MAX_UNAUTHENTICATED: usize = 24;
-/// Delay after a failed `accept` (such as `EMFILE`), or while the connection limit is reached.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Connections from the addresses of members that have not authenticated as a host, or are being rejected.
+const MAX_HANDSHAKES: usize = 64;
+/// Hosts that have not yet proven that they use the same store. Further ones get a busy response.
+const MAX_PAIRINGS: usize = 24;
 
 /// An authenticated peer that has sent its `Hello`.
 #[derive(Debug)]
@@ -90,10 +86,13 @@ impl Listener {
     {
         let (sender, peers) = channel();
         let is_busy = Arc::<Mutex<bool>>::default();
-        let connections = Arc::default();
-        let authenticate = Arc::new(authenticate);
-        let acceptor = Acceptor { is_busy: is_busy.clone(), policy, spare_links, connections, authenticate, sender };
-        std::thread::Builder::new().name("listener".into()).spawn(move || acceptor.serve(&listener))?;
+        let handshakes = HandshakeLimit::with_timeout(MAX_HANDSHAKES, Some(policy.trust().clone()), AUTH_TIMEOUT)?;
+        let pairings = ConnectionLimit::new(MAX_PAIRINGS);
+        let acceptor =
+            Arc::new(Acceptor { is_busy: is_busy.clone(), policy, spare_links, pairings, authenticate, sender });
+        let handle = move |stream, peer: &PendingPeer| acceptor.handle(stream, peer);
+        let accept = move || handshakes.serve("peer-handshake", || listener.accept(), handle);
+        std::thread::Builder::new().name("listener".into()).spawn(accept)?;
         Ok(Self { is_busy, peers })
     }
 
@@ -129,90 +128,53 @@ struct Acceptor<M> {
     is_busy: Arc<Mutex<bool>>,
     policy: Policy,
     spare_links: SpareLinks,
-    connections: Arc<AtomicUsize>,
-    authenticate: Arc<M>,
+    pairings: ConnectionLimit,
+    authenticate: M,
     sender: Sender<AuthenticatedPeer>,
-}
-
-/// One of the [`MAX_CONNECTIONS`] slots, released on drop.
-struct ConnectionPermit(Arc<AtomicUsize>);
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 impl<M> Acceptor<M>
 where
-    M: Fn(LinkSender, LinkReader) -> Result<PairingSession> + Send + Sync + 'static,
+    M: Fn(LinkSender, LinkReader) -> Result<PairingSession>,
 {
-    fn serve(&self, listener: &ListenSocket) {
-        loop {
-            while self.connections.load(Ordering::Acquire) >= MAX_CONNECTIONS {
-                std::thread::sleep(ACCEPT_RETRY_INTERVAL);
-            }
-            match listener.accept() {
-                Ok((stream, peer)) => self.spawn_handler(stream, peer),
-                Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    std::thread::sleep(ACCEPT_RETRY_INTERVAL);
-                }
-            }
+    fn handle(&self, stream: TcpStream, pending: &PendingPeer) {
+        let peer = pending.address();
+        let channel = match self.policy.accept(stream, Service::Replication, AUTH_TIMEOUT) {
+            Ok(Some(channel)) => channel,
+            Err(error) if pending.may_log() => return tracing::warn!(%peer, "peer rejected: {}", error_line(&error)),
+            Ok(None) | Err(_) => return,
+        };
+        let (link, mut reader) = match link::split(channel) {
+            Ok(halves) => halves,
+            Err(error) if pending.may_log() => return tracing::warn!(%peer, %error, "cannot set up the link to a peer"),
+            Err(_) => return,
+        };
+        let Some(_permit) = self.pairings.try_acquire() else {
+            tracing::debug!(%peer, "peer rejected: too many peers are pairing");
+            return pairing::reject_busy(link, reader);
+        };
+        if pending.mark_authenticated().is_err() {
+            return;
         }
-    }
-
-    /// Spawns a thread for a connection. The connection is dropped if that fails.
-    fn spawn_handler(&self, stream: TcpStream, peer: SocketAddr) {
-        let open_connections = self.connections.fetch_add(1, Ordering::AcqRel);
-        let permit = ConnectionPermit(self.connections.clone());
-        let is_overloaded = open_connections >= MAX_UNAUTHENTICATED;
-        let is_busy = self.is_busy.clone();
-        let authenticate = self.authenticate.clone();
-        let sender = self.sender.clone();
-        let policy = self.policy.clone();
-        let spare_links = self.spare_links.clone();
-        let spawned = std::thread::Builder::new().name("peer-handshake".into()).spawn(move || {
-            let _permit = permit;
-            if is_overloaded && !policy.is_plaintext(peer.ip()) {
-                // A busy response would require a TLS handshake, for which there is no capacity.
-                return tracing::debug!(%peer, "connection closed: too many unauthenticated peers");
+        if *lock(&self.is_busy) {
+            if let Ok(WireMessage::Attach { link: token }) = reader.receive_within(&Deadline::new(AUTH_TIMEOUT, None)) {
+                return self.spare_links.accept(token, peer.to_string(), link, reader);
             }
-            let channel = match policy.accept(stream, Service::Replication, AUTH_TIMEOUT) {
-                Ok(Some(channel)) => channel,
-                Ok(None) => return,
-                Err(error) => return tracing::warn!(%peer, "peer rejected: {}", error_line(&error)),
-            };
-            let (link, mut reader) = match link::split(channel) {
-                Ok(halves) => halves,
-                Err(error) => return tracing::warn!(%peer, %error, "cannot set up the link to a peer"),
-            };
-            if is_overloaded || *lock(&is_busy) {
-                if !is_overloaded
-                    && let Ok(WireMessage::Attach { link: token }) =
-                        reader.receive_within(&Deadline::new(AUTH_TIMEOUT, None))
-                {
-                    return spare_links.accept(token, peer.to_string(), link, reader);
+            tracing::debug!(%peer, "peer rejected: busy");
+            return pairing::reject_busy(link, reader);
+        }
+        match (self.authenticate)(link, reader) {
+            Ok(session) => {
+                let is_busy = lock(&self.is_busy);
+                if *is_busy {
+                    drop(is_busy);
+                    tracing::debug!(%peer, "peer rejected: another peer authenticated first");
+                    return session.reject_busy();
                 }
-                tracing::debug!(%peer, "peer rejected: busy");
-                return pairing::reject_busy(link, reader);
+                // The receiver is gone if the replica no longer waits for a peer.
+                let _ = self.sender.send(AuthenticatedPeer { address: peer, session });
             }
-            match authenticate(link, reader) {
-                Ok(session) => {
-                    let is_busy = lock(&is_busy);
-                    if *is_busy {
-                        drop(is_busy);
-                        tracing::debug!(%peer, "peer rejected: another peer authenticated first");
-                        return session.reject_busy();
-                    }
-                    let _ = sender.send(AuthenticatedPeer { address: peer, session });
-                }
-                Err(error) => tracing::warn!(%peer, "pairing failed: {}", describe(&error)),
-            }
-        });
-        if let Err(error) = spawned {
-            tracing::warn!(%peer, %error, "cannot spawn a thread for a peer");
+            Err(error) => tracing::warn!(%peer, "pairing failed: {}", describe(&error)),
         }
     }
 }
@@ -279,7 +241,7 @@ mod tests {
         let connect =
             || link::split(TcpStream::connect(address).expect("connect to the listener")).expect("split the link");
         let idle_connections: Vec<_> =
-            (0..5).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
+            (0..100).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
         let (mut late, mut late_reader) = connect();
         // A completed connect does not mean that the handler thread has started, so wait for its challenge.
         let late_nonce = request_challenge(&mut late, &mut late_reader);
