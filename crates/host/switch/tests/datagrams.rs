@@ -246,3 +246,17 @@ fn response_comes_from_the_address_that_the_client_has_used() {
         }
     }
 }
+
+#[test]
+fn unpublished_port_receives_only_from_its_peers() {
+    let switch = start_switch(|_| {});
+    let mut port = connect_guest(&switch);
+    let (server, server_port) = host_socket();
+    send(&mut port, &fragments(GATEWAY, 1, &datagram(5000, (GATEWAY, server_port), b"request")));
+    let (_, mapping) = receive(&server);
+    for other in [("127.0.0.1", 0), ("127.0.0.2", server_port)] {
+        UdpSocket::bind(other).unwrap().send_to(b"unsolicited", mapping).unwrap();
+    }
+    server.send_to(b"response", mapping).unwrap();
+    assert_eq!(receive_on_port(&port).3, b"response");
+}

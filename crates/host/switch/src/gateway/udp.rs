@@ -1,6 +1,8 @@
 //! UDP NAT and UDP port forwards.
 //!
 //! Each guest port gets one host socket for all destinations (endpoint-independent mapping, RFC 4787, REQ-1).
+//! As behind Linux's masquerading, it receives only from the addresses and ports to which it has recently sent (address
+//! and port-dependent filtering, RFC 4787, 5). A mapping stays at its gateway when the guest moves, and so do its peers.
 //! The clients of forwards are in `udp_clients`.
 //!
 //! The number of mappings is bounded, and idle ones expire after [`IDLE_TIMEOUT`]. A guest that has few loses none to
@@ -21,6 +23,8 @@ use std::time::{Duration, Instant};
 
 /// RFC 4787, REQ-5, requires at least two minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The peers of one mapping. A further one replaces the least recently used.
+const MAX_PEERS: usize = 1024;
 /// Datagrams read from one socket per event loop iteration.
 const MAX_BATCH_DATAGRAMS: usize = 64;
 /// Reading from a socket stops for this iteration once it reaches this many bytes.
@@ -32,6 +36,21 @@ struct OutboundMapping {
     guest: SocketAddrV4,
     socket: UdpSocket,
     last_used: Instant,
+    /// The destinations of the guest's datagrams, and when each has last sent or received one.
+    peers: BTreeMap<SocketAddr, Instant>,
+}
+
+impl OutboundMapping {
+    fn record_peer(&mut self, peer: SocketAddr, now: Instant) {
+        self.last_used = now;
+        if self.peers.len() >= MAX_PEERS
+            && !self.peers.contains_key(&peer)
+            && let Some((&oldest, _)) = self.peers.iter().min_by_key(|(_, last_used)| **last_used)
+        {
+            self.peers.remove(&oldest);
+        }
+        self.peers.insert(peer, now);
+    }
 }
 
 #[derive(Debug)]
@@ -135,7 +154,7 @@ impl UdpFlows {
             None => self.create_mapping(poller, guest, now)?,
         };
         let outbound = self.outbound.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
-        outbound.last_used = now;
+        outbound.record_peer(server, now);
         outbound.socket.send_to(payload, server).map(drop)
     }
 
@@ -153,7 +172,7 @@ impl UdpFlows {
         self.next_id += 1;
         self.by_guest.insert(guest, id);
         self.changes.push(FlowChange::Opened(FlowKey::udp_mapping(guest)));
-        self.outbound.insert(id, OutboundMapping { guest, socket, last_used: now });
+        self.outbound.insert(id, OutboundMapping { guest, socket, last_used: now, peers: BTreeMap::new() });
         Ok(id)
     }
 
@@ -204,6 +223,9 @@ impl UdpFlows {
         let guest = outbound.guest;
         let addresses = self.addresses;
         receive(&outbound.socket, &mut self.buffer, |sender, payload| {
+            let is_recent = |last_used: &&mut Instant| now.saturating_duration_since(**last_used) < IDLE_TIMEOUT;
+            let Some(last_used) = outbound.peers.get_mut(&sender.address).filter(is_recent) else { return };
+            *last_used = now;
             outbound.last_used = now;
             let from = match sender.address {
                 SocketAddr::V4(sender) if sender.ip().is_loopback() => {
