@@ -381,6 +381,7 @@ fn fragment_frame(header: &[u8], ident: u8, offset: usize, more_fragments: bool,
 
 fuzz_target!(|bytes: &[u8]| {
     let mut filter = egress::FrameFilter::new(Default::default(), Vec::new());
+    filter.restrict_source([10, 0, 2, 15].into());
     filter.handle_inbound(bytes);
     let _ = filter.allows(bytes);
     let _ = gateway::packet::parse_flow(bytes);

@@ -83,6 +83,9 @@ pub struct HostReport {
     pub is_confirmed_off: bool,
     /// The addresses of the host's interfaces, which workloads may not reach.
     pub addresses: Vec<core::net::IpAddr>,
+    /// The networks that are the host's through a local route, each an address and the length of its prefix.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub local_networks: Vec<(core::net::IpAddr, u8)>,
     /// The free space of the state directory that is not promised to a disk, rounded down.
     pub unpromised_bytes: u64,
     /// The problems of the host's network attachment and of its space.

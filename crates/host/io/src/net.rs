@@ -15,7 +15,7 @@ mod switch;
 mod tap;
 mod uplink;
 
-pub use netlink::Link;
+pub use netlink::{Link, local_routes};
 pub use tap::TapConfig;
 pub use uplink::{Uplink, UplinkMode};
 
@@ -268,13 +268,17 @@ impl NetPort {
         }
     }
 
-    /// Restricts the guest's destinations as a gateway does, and lets the other hosts confirm its announcements.
+    /// Restricts the guest's source and destinations as a gateway does, and lets the other hosts confirm its announcements.
     pub fn join_cluster(&mut self, addresses: SharedAddresses, rules: Vec<EgressRule>) {
         let uplink = if let NetTarget::Tap(tap) = &self.target { tap.uplink.as_ref() } else { None };
         if uplink.is_some_and(|uplink| uplink.mode != UplinkMode::Routed) {
             self.addresses = Some(addresses.clone());
         }
-        self.filter = Some(FrameFilter::new(addresses, rules));
+        let mut filter = FrameFilter::new(addresses, rules);
+        if let Some(lease) = self.addressing.lease() {
+            filter.restrict_source(lease.address);
+        }
+        self.filter = Some(filter);
     }
 
     /// Drops incoming frames that pretend to come from the cluster network, which the NIC reaches through `translation`.

@@ -34,11 +34,31 @@ pub struct EgressRule {
     pub port: Option<u16>,
 }
 
+/// The IPv4 or IPv6 addresses whose first `prefix` bits are those of `address`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct IpNetwork {
+    pub address: IpAddr,
+    pub prefix: u8,
+}
+
+impl IpNetwork {
+    fn contains(self, ip: IpAddr) -> bool {
+        let equal_bits = match (self.address, ip) {
+            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+            _ => return false,
+        };
+        equal_bits >= self.prefix.into()
+    }
+}
+
 /// What a host knows about the addresses of its cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClusterAddresses {
     /// Every address of every host.
     pub hosts: BTreeSet<IpAddr>,
+    /// The networks that a local route makes a host's own. They count like `hosts`.
+    pub host_networks: Vec<IpNetwork>,
     /// The addresses of the other hosts that are up.
     pub neighbors: BTreeSet<IpAddr>,
     pub store: BTreeSet<SocketAddr>,
@@ -47,18 +67,22 @@ pub struct ClusterAddresses {
 }
 
 impl ClusterAddresses {
+    fn is_host(&self, ip: IpAddr) -> bool {
+        self.hosts.contains(&ip) || self.host_networks.iter().any(|network| network.contains(ip))
+    }
+
     fn is_restricted(&self, ip: IpAddr) -> bool {
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
-        is_link_local || METADATA_SERVICES.contains(&ip) || self.hosts.contains(&ip)
+        is_link_local || METADATA_SERVICES.contains(&ip) || self.is_host(ip)
     }
 
     /// Returns whether a guest with `rules` may open a connection, or send a datagram, to `to`.
     #[must_use]
     pub fn allows(&self, rules: &[EgressRule], proto: Proto, to: SocketAddr) -> bool {
-        let is_host = self.hosts.contains(&to.ip());
+        let is_host = self.is_host(to.ip());
         let has_address = |rule: &&EgressRule| match (rule.network, to.ip()) {
             (None, _) => is_host,
             (Some(network), IpAddr::V4(ip)) => network.contains(ip),
@@ -101,6 +125,26 @@ impl SharedAddresses {
     }
 }
 
+/// Returns the EtherType of a frame, and its payload.
+fn split_frame(frame: &[u8]) -> Option<(&[u8; 2], &[u8])> {
+    let mut rest = frame.get(12..)?;
+    // Linux treats VLAN 0 as untagged.
+    while let [0x81, 0x00, ..] | [0x88, 0xa8, ..] = rest {
+        rest = rest.get(4..)?;
+    }
+    rest.split_first_chunk()
+}
+
+/// Returns the source address of an IPv4 packet, or the sender's address in an ARP packet (RFC 826).
+fn ipv4_source(frame: &[u8]) -> Option<Ipv4Addr> {
+    let address = match split_frame(frame)? {
+        ([0x08, 0x00], ip) => ip.get(12..)?,
+        ([0x08, 0x06], arp) => arp.get(14..)?,
+        _ => return None,
+    };
+    Some(Ipv4Addr::from(*address.first_chunk::<4>()?))
+}
+
 /// The IP packet in a frame.
 struct IpPacket<'a> {
     source: IpAddr,
@@ -114,12 +158,7 @@ struct IpPacket<'a> {
 impl<'a> IpPacket<'a> {
     /// Returns `None` for other protocols, and for a packet that is too short for its header.
     fn parse(frame: &'a [u8]) -> Option<Self> {
-        let mut rest = frame.get(12..)?;
-        // Linux treats VLAN 0 as untagged.
-        while let [0x81, 0x00, ..] | [0x88, 0xa8, ..] = rest {
-            rest = rest.get(4..)?;
-        }
-        let (ethertype, ip) = rest.split_first_chunk::<2>()?;
+        let (ethertype, ip) = split_frame(frame)?;
         match ethertype {
             [0x08, 0x00] => Some(Self {
                 source: IpAddr::from(*ip.get(12..)?.first_chunk::<4>()?),
@@ -158,6 +197,7 @@ impl<'a> IpPacket<'a> {
 pub struct FrameFilter {
     addresses: SharedAddresses,
     rules: Vec<EgressRule>,
+    source: Option<Ipv4Addr>,
     /// The restricted senders of recent datagrams, each with the guest's port, oldest first.
     udp_clients: VecDeque<(SocketAddr, u16)>,
 }
@@ -166,7 +206,12 @@ impl FrameFilter {
     /// Creates the filter of a guest with `rules`.
     #[must_use]
     pub fn new(addresses: SharedAddresses, rules: Vec<EgressRule>) -> Self {
-        Self { addresses, rules, udp_clients: VecDeque::new() }
+        Self { addresses, rules, source: None, udp_clients: VecDeque::new() }
+    }
+
+    /// Lets the guest send IPv4 and ARP packets only from `address`, and from 0.0.0.0, as DHCP and ARP probes do.
+    pub fn restrict_source(&mut self, address: Ipv4Addr) {
+        self.source = Some(address);
     }
 
     /// Processes a frame for the guest.
@@ -189,6 +234,11 @@ impl FrameFilter {
     /// Returns whether the guest may send `frame`.
     #[must_use]
     pub fn allows(&self, frame: &[u8]) -> bool {
+        if let Some(own) = self.source
+            && ipv4_source(frame).is_some_and(|source| source != own && !source.is_unspecified())
+        {
+            return false;
+        }
         let Some(packet) = IpPacket::parse(frame) else { return true };
         let addresses = self.addresses.read();
         let is_store = addresses.store.iter().any(|server| server.ip() == packet.destination);
@@ -221,6 +271,7 @@ mod tests {
     fn addresses() -> ClusterAddresses {
         ClusterAddresses {
             hosts: [HOST.into()].into(),
+            host_networks: vec![IpNetwork { address: [203, 0, 113, 0].into(), prefix: 25 }],
             store: ["192.0.2.1:2379", "192.0.2.9:2379"].map(|text| text.parse().unwrap()).into(),
             published: ["0.0.0.0:80", "127.0.0.1:81"].map(|text| (Proto::Tcp, text.parse().unwrap())).into(),
             ..ClusterAddresses::default()
@@ -243,6 +294,8 @@ mod tests {
             ("192.0.2.9:22", [true, true, true, true]),
             ("192.0.2.1:80", [true, true, true, true]),
             ("192.0.2.1:81", [false, true, true, false]),
+            ("203.0.113.127:22", [false, true, true, false]),
+            ("203.0.113.128:22", [true, true, true, true]),
             ("169.254.169.254:80", [false, false, true, false]),
             ("192.0.2.1:2379", [false, false, false, true]),
             ("192.0.2.9:2379", [false, false, false, true]),
@@ -273,5 +326,17 @@ mod tests {
         assert!(!filter.allows(&response));
         filter.handle_inbound(&frame(UDP, (HOST, 4000), (GUEST, 53), 0));
         assert!(filter.allows(&response) && !filter.allows(&frame(UDP, (GUEST, 53), (HOST, 4001), 0)));
+    }
+
+    #[test]
+    fn filter_drops_frames_with_a_foreign_source() {
+        let mut filter = FrameFilter::new(SharedAddresses::default(), Vec::new());
+        filter.restrict_source(GUEST.into());
+        for (source, expected) in [(GUEST, true), ([0; 4], true), ([192, 0, 2, 51], false)] {
+            let datagram = frame(UDP, (source, 1), ([198, 51, 100, 1], 53), 0);
+            let tagged = [&datagram[..12], &[0x81, 0, 0, 0], &datagram[12..]].concat();
+            let arp = [&[2; 12][..], &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2], &[2; 6], &source, &[2; 6], &HOST].concat();
+            assert_eq!([datagram, tagged, arp].map(|frame| filter.allows(&frame)), [expected; 3], "{source:?}");
+        }
     }
 }

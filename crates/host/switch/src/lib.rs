@@ -49,7 +49,7 @@ mod wire;
 pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
 pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, connection_share};
 pub use control::{Control, ControlStatus, Directory, OpenConnection, Remote};
-pub use egress::{ClusterAddresses, EgressRule, FrameFilter, SharedAddresses};
+pub use egress::{ClusterAddresses, EgressRule, FrameFilter, IpNetwork, SharedAddresses};
 pub use gateway::dns::Names;
 pub use gateway::echo;
 pub use gateway::static_lease::StaticLease;

@@ -3,7 +3,7 @@
 //! The file outlives the daemon, so the restrictions need neither the daemon nor the store.
 
 use pollux_api::spec::{self, Port, Protocol};
-use pollux_switch::{ClusterAddresses, EgressRule, Proto, SharedAddresses, Subnet};
+use pollux_switch::{ClusterAddresses, EgressRule, IpNetwork, Proto, SharedAddresses, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -17,6 +17,8 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AddressFile {
     pub hosts: BTreeSet<IpAddr>,
+    /// Each is an address and the length of its prefix.
+    pub host_networks: BTreeSet<(IpAddr, u8)>,
     pub neighbors: BTreeSet<IpAddr>,
     pub store: BTreeSet<SocketAddr>,
     pub published: Vec<Port>,
@@ -47,11 +49,27 @@ pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(if_addrs::get_if_addrs()?.iter().map(if_addrs::Interface::ip).filter(|ip| !ip.is_loopback()).collect())
 }
 
+/// Returns the networks that are this host's through a local route, except the loopback network and the single
+/// `addresses` of its interfaces. Each is an address and the length of its prefix.
+///
+/// Fails if the routes cannot be listed.
+pub fn local_networks(addresses: &BTreeSet<IpAddr>) -> io::Result<BTreeSet<(IpAddr, u8)>> {
+    let mut networks = BTreeSet::new();
+    for IpNetwork { address, prefix } in pollux_io::net::local_routes()? {
+        let is_single = prefix == if address.is_ipv4() { 32 } else { 128 };
+        let is_listed = is_single && addresses.contains(&address);
+        if !is_listed && !address.is_loopback() {
+            networks.insert((address, prefix));
+        }
+    }
+    Ok(networks)
+}
+
 /// Where the addresses come from.
 #[derive(Clone, Debug)]
 pub struct AddressSource {
     pub host_dir: PathBuf,
-    /// Whether to add [`local_addresses`], which the file lacks if no daemon runs.
+    /// Whether to add [`local_addresses`] and [`local_networks`], which the file lacks if no daemon runs.
     pub lists_interfaces: bool,
     /// Further published ports.
     pub ports: Vec<Port>,
@@ -59,13 +77,15 @@ pub struct AddressSource {
 
 impl AddressSource {
     fn load(&self, file: AddressFile) -> io::Result<ClusterAddresses> {
-        let AddressFile { mut hosts, neighbors, store, published } = file;
+        let AddressFile { mut hosts, mut host_networks, neighbors, store, published } = file;
         if self.lists_interfaces {
             hosts.extend(local_addresses()?);
+            host_networks.extend(local_networks(&hosts)?);
         }
+        let host_networks = host_networks.into_iter().map(|(address, prefix)| IpNetwork { address, prefix }).collect();
         let proto = |port: &Port| if port.protocol == Protocol::Udp { Proto::Udp } else { Proto::Tcp };
         let published = published.iter().chain(&self.ports).map(|port| (proto(port), port.host)).collect();
-        Ok(ClusterAddresses { hosts, neighbors, store, published })
+        Ok(ClusterAddresses { hosts, host_networks, neighbors, store, published })
     }
 
     /// Returns the addresses, and updates them for as long as they are in use.

@@ -31,6 +31,10 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     datagrams.set_read_timeout(Some(TIMEOUT)).unwrap();
     network.ip(HUB, "address add 169.254.169.254/32 dev lo").expect("run ip");
     network.ip(0, "route add 169.254.169.254 via 10.79.0.4").expect("run ip");
+    // Both networks are local on their hosts, and the address of no interface.
+    network.ip(0, "route add local 198.51.100.0/24 dev lo").expect("run ip");
+    network.ip(1, "route add local 203.0.113.0/24 dev lo").expect("run ip");
+    network.ip(0, "route add 203.0.113.0/24 via 10.79.0.2").expect("run ip");
     let layout = Layout::namespaces(release_binary().as_ref(), network.clone());
     let cluster =
         Cluster::start_with(Layout { store: StoreKind::Witness, flags: strings(&["--bridge=br0"]), ..layout });
@@ -74,6 +78,11 @@ fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
         let mut sender = [0; 64];
         let length = datagrams.recv(&mut sender).expect("receive a datagram");
         assert_eq!(&sender[..length], name.as_bytes());
+    }
+
+    for target in ["198.51.100.5:9000", "203.0.113.5:9000"] {
+        eventually(&format!("open reaches {target}"), || reaches(&mut connect("10.79.0.1:81"), target).then_some(()));
+        assert!(!reaches(&mut connect("10.79.0.1:80"), target), "closed reaches {target}");
     }
 
     // Publishing the port of a host's service does not open that service.

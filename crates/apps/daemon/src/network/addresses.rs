@@ -5,7 +5,7 @@ use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
 use pollux_cluster::{DesiredState, Host, HostName};
 use pollux_store::{ClusterStore, StoreUrl};
-use pollux_vmm::egress::{AddressFile, local_addresses};
+use pollux_vmm::egress::{AddressFile, local_addresses, local_networks};
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::io;
@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 /// How often this host's interfaces are listed, and the names of the store's servers are resolved.
 const LIST_INTERVAL: Duration = Duration::from_millis(500);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_REPORTED_NETWORKS: usize = 256;
 /// The port at which the members of etcd serve each other by default.
 const ETCD_PEER_PORT: u16 = 2380;
 
@@ -26,6 +27,7 @@ struct Sources {
     /// What the cluster's records say. `None` until they were read.
     records: Option<AddressFile>,
     local: BTreeSet<IpAddr>,
+    local_networks: BTreeSet<(IpAddr, u8)>,
     store: BTreeSet<SocketAddr>,
 }
 
@@ -56,8 +58,9 @@ impl Addresses {
         let mut url = store.url();
         // A damaged file is replaced.
         let written = Mutex::new(AddressFile::read(dir.path()).unwrap_or_default());
-        let sources = Mutex::new(Sources { records: None, local: local_addresses()?, store: resolve(&url) });
+        let sources = Mutex::new(Sources { store: resolve(&url), ..Sources::default() });
         let addresses = Arc::new(Self { dir, sources, written });
+        addresses.list_local()?;
         let shared = addresses.clone();
         std::thread::Builder::new().name("resolve".into()).spawn(move || {
             loop {
@@ -75,13 +78,26 @@ impl Addresses {
         std::thread::Builder::new().name("addresses".into()).spawn(move || {
             loop {
                 std::thread::sleep(LIST_INTERVAL);
-                let listed = local_addresses().map(|local| lock(&shared.sources).local = local);
-                if let Err(error) = listed.and_then(|()| shared.write()) {
+                if let Err(error) = shared.list_local().and_then(|()| shared.write()) {
                     tracing::debug!(%error, "cannot update the list of addresses");
                 }
             }
         })?;
         Ok(addresses)
+    }
+
+    fn list_local(&self) -> io::Result<()> {
+        let local = local_addresses()?;
+        let networks = local_networks(&local)?;
+        let mut sources = lock(&self.sources);
+        sources.local = local;
+        sources.local_networks = networks;
+        Ok(())
+    }
+
+    /// Returns the networks that are this host's through a local route, as many as a report can have.
+    pub(super) fn local_networks(&self) -> Vec<(IpAddr, u8)> {
+        lock(&self.sources).local_networks.iter().copied().take(MAX_REPORTED_NETWORKS).collect()
     }
 
     /// Returns the addresses of this host's interfaces.
@@ -95,6 +111,9 @@ impl Addresses {
         for host in records.hosts.iter().filter(|host| !host.is_removed) {
             let reported = records.reports.get(&host.name).map_or(&[][..], |(_, report)| &report.addresses);
             file.hosts.extend(reported);
+            if let Some((_, report)) = records.reports.get(&host.name) {
+                file.host_networks.extend(&report.local_networks);
+            }
             file.hosts.extend(host.address.parse::<SocketAddr>().ok().map(|address| address.ip()));
             if alive.contains(&host.name) {
                 file.neighbors.extend(reported);
@@ -116,6 +135,7 @@ impl Addresses {
             && let Some(previous) = &sources.records
         {
             file.hosts.extend(&previous.hosts);
+            file.host_networks.extend(&previous.host_networks);
         }
         sources.records = Some(file);
     }
@@ -126,6 +146,7 @@ impl Addresses {
         let sources = lock(&self.sources);
         let Some(mut file) = sources.records.clone() else { return Ok(()) };
         file.hosts.extend(&sources.local);
+        file.host_networks.extend(&sources.local_networks);
         file.neighbors.retain(|ip| !sources.local.contains(ip));
         file.store.clone_from(&sources.store);
         drop(sources);

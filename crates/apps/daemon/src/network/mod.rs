@@ -231,6 +231,10 @@ impl Network {
         self.0.addresses.local()
     }
 
+    pub(crate) fn local_networks(&self) -> Vec<(IpAddr, u8)> {
+        self.0.addresses.local_networks()
+    }
+
     /// Returns this host's current problems. Performs no I/O.
     pub(crate) fn faults(&self, view: &ClusterView, records: &ClusterRecords) -> Vec<HostFault> {
         let mut faults = lock(&self.0.faults).clone();

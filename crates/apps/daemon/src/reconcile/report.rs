@@ -248,6 +248,7 @@ impl<S: Store> Daemon<S> {
             is_shutting_down,
             api_url,
             addresses: self.network.local_addresses(),
+            local_networks: self.network.local_networks(),
             unpromised_bytes: budget.rounded_unpromised_bytes(),
             faults,
             replicas,

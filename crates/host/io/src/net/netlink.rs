@@ -6,10 +6,12 @@
 //!
 //! Source: netlink(7), rtnetlink(7).
 
+use pollux_switch::IpNetwork;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::OwnedFd;
 
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
@@ -17,6 +19,7 @@ const RTM_GETLINK: u16 = 18;
 const RTM_SETLINK: u16 = 19;
 const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
+const RTM_GETROUTE: u16 = 26;
 const NLM_F_REQUEST_AND_ACK: u16 = 0x5;
 const NLM_F_DUMP: u16 = 0x300;
 const NLM_F_CREATE_OR_REPLACE: u16 = 0x500;
@@ -27,6 +30,10 @@ const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
+const AF_INET: u8 = 2;
+const AF_INET6: u8 = 10;
+const RT_TABLE_LOCAL: u8 = 255;
+const RTN_LOCAL: u8 = 2;
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
 /// The size of `struct nlmsghdr`, and of `struct ifinfomsg`.
@@ -112,6 +119,43 @@ impl Link {
     }
 }
 
+/// Returns the networks whose packets this host delivers to itself: the addresses of its interfaces, and those of `ip
+/// route add local`.
+///
+/// Fails if the kernel refuses the request.
+pub fn local_routes() -> io::Result<Vec<IpNetwork>> {
+    let mut networks = Vec::new();
+    for family in [AF_INET, AF_INET6] {
+        let socket = open()?;
+        // An older kernel sends all routes, which is only slower.
+        let _ = crate::sys::netlink::enable_dump_filters(&socket);
+        // struct rtmsg
+        let header = [family, 0, 0, 0, RT_TABLE_LOCAL, 0, 0, RTN_LOCAL, 0, 0, 0, 0];
+        match request_on(&socket, RTM_GETROUTE, NLM_F_DUMP, &header) {
+            Ok(routes) => networks.extend(routes.iter().filter_map(|route| parse_local_route(route))),
+            // The table does not exist before the first address does, and the kernel may lack IPv6.
+            Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::OPNOTSUPP)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(networks)
+}
+
+fn parse_local_route(message: &[u8]) -> Option<IpNetwork> {
+    let (&[family, prefix, _, _, RT_TABLE_LOCAL, _, _, RTN_LOCAL, ..], rest) = message.split_first_chunk::<12>()?
+    else {
+        return None;
+    };
+    // A default route has no destination.
+    let destination = find(rest, RTA_DST).unwrap_or(&[0; 16]);
+    let address = match family {
+        AF_INET => IpAddr::from(*destination.first_chunk::<4>()?),
+        AF_INET6 => IpAddr::from(*destination.first_chunk::<16>()?),
+        _ => return None,
+    };
+    Some(IpNetwork { address, prefix })
+}
+
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
@@ -141,17 +185,24 @@ fn find(mut attributes: &[u8], kind: u16) -> Option<&[u8]> {
     }
 }
 
+fn open() -> io::Result<OwnedFd> {
+    Ok(socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
+}
+
 /// Sends one request, and returns the bodies of the responses.
 fn request(kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+    request_on(&open()?, kind, flags, body)
+}
+
+fn request_on(socket: &OwnedFd, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let length = (HEADER_BYTES + body.len()) as u32;
     let flags = flags | NLM_F_REQUEST_AND_ACK;
     let message = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat();
-    send(&socket, &message, SendFlags::empty())?;
+    send(socket, &message, SendFlags::empty())?;
     let mut responses = Vec::new();
     let mut buffer = [0; 32 << 10];
     loop {
-        let (received, _) = rustix::io::retry_on_intr(|| recv(&socket, &mut buffer[..], RecvFlags::empty()))?;
+        let (received, _) = rustix::io::retry_on_intr(|| recv(socket, &mut buffer[..], RecvFlags::empty()))?;
         let mut rest = &buffer[..received];
         while let Some(length) = word(rest, 0) {
             let body = rest.get(HEADER_BYTES..length as usize).ok_or(io::ErrorKind::InvalidData)?;
@@ -177,5 +228,11 @@ mod tests {
             Link::by_name("no-such-device").unwrap_err().raw_os_error(),
             Some(rustix::io::Errno::NODEV.raw_os_error())
         );
+    }
+
+    #[test]
+    fn local_routes_include_the_loopback_network() {
+        let routes = local_routes().expect("list the routes");
+        assert!(routes.contains(&IpNetwork { address: [127, 0, 0, 0].into(), prefix: 8 }), "{routes:?}");
     }
 }

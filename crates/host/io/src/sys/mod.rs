@@ -2,5 +2,6 @@
 
 pub(crate) mod file;
 pub(crate) mod memory;
+pub(crate) mod netlink;
 pub(crate) mod tap;
 pub(crate) mod tcp;
