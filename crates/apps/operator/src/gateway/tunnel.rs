@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A set has at most four pods. Its users could write any number into its status.
-const MAX_MEMBERS: usize = 4;
+pub(super) const MAX_MEMBERS: usize = 4;
 
 /// This gateway, as the sets see it.
 pub(super) struct Identity {
@@ -53,7 +53,7 @@ pub(super) struct Route {
 pub(super) struct Tunnel {
     control: Control,
     routes: Sender<Route>,
-    /// The number of TCP connections at the last count.
+    /// The number of TCP connections at the last count, and the clients that have arrived since.
     connections: Arc<AtomicUsize>,
     udp_ports: AtomicUsize,
     last_client_at: Instant,
@@ -113,6 +113,17 @@ impl Tunnel {
     pub(super) fn forward(&mut self, client: TcpStream, port: u16) {
         self.last_client_at = Instant::now();
         self.control.forward(client, SocketAddrV4::new(GUEST_ADDRESS, port));
+        self.connections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of TCP connections. It may include some that have just ended.
+    pub(super) fn connections(&self) -> usize {
+        self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Whether closing it would affect no client.
+    pub(super) fn is_dispensable(&self) -> bool {
+        self.is_unused() && self.udp_ports.load(Ordering::Relaxed) == 0
     }
 
     /// Whether it has no TCP connection.
@@ -123,7 +134,7 @@ impl Tunnel {
 
     /// Whether it can be closed.
     pub(super) fn is_idle(&self) -> bool {
-        self.is_unused() && self.udp_ports.load(Ordering::Relaxed) == 0 && self.last_client_at.elapsed() > IDLE_TIMEOUT
+        self.is_dispensable() && self.last_client_at.elapsed() > IDLE_TIMEOUT
     }
 }
 
@@ -157,12 +168,15 @@ impl Links {
             }
             // An attempt that has ended before the request of the status has its link in the response.
             self.attempts.retain(|_, thread| !thread.is_finished());
+            let counted = self.connections.load(Ordering::Relaxed);
             let Some(status) = self.control.status(STATUS_TIMEOUT) else {
                 // Without a count, the tunnel must not pass for unused.
                 self.connections.fetch_max(1, Ordering::Relaxed);
                 continue;
             };
-            self.connections.store(status.connections, Ordering::Relaxed);
+            // The status may lack the clients that have arrived since its request.
+            self.connections.fetch_add(status.connections, Ordering::Relaxed);
+            self.connections.fetch_sub(counted, Ordering::Relaxed);
             for (name, ip) in self.members.clone() {
                 if !status.links.contains(&name) && !self.attempts.contains_key(&name) {
                     self.connect(name, ip);
