@@ -374,3 +374,15 @@ fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
     }
     assert!(convert(json!({ "parallelThreads": 2, "strategy": "lockstep" })).is_err());
 }
+
+#[test]
+fn metadata_service_is_closed_unless_the_template_opens_it() {
+    assert_eq!(workload().spec.allow_egress, []);
+    let with_list = |list: &str| {
+        let mut set = example();
+        set["spec"]["template"]["metadata"]["annotations"] = json!({ "pollux.dev/allow-egress": list });
+        accept(&set).map(|workload| json!(workload.spec.allow_egress)).ok()
+    };
+    assert_eq!(with_list("169.254.169.254:80, 169.254.0.0/16"), Some(json!(["169.254.169.254:80", "169.254.0.0/16"])));
+    assert_eq!(with_list("metadata"), None);
+}

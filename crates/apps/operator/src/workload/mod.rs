@@ -33,6 +33,8 @@ pub(crate) const MAX_ELEMENTS: usize = 1000;
 /// The most elements of `containers`, and of `initContainers`.
 pub(crate) const MAX_CONTAINERS: usize = 16;
 
+/// On the template: the values of `allow-egress`, separated by commas.
+const ALLOW_EGRESS_ANNOTATION: &str = "pollux.dev/allow-egress";
 /// The most JSON text of a set's specification, which an annotation must hold.
 const MAX_SET_BYTES: usize = 200 << 10;
 /// The most JSON text of what the pods get in one variable. Linux allows 128 KiB, and `$` takes six bytes.
@@ -270,6 +272,17 @@ impl Workload {
         Ok(())
     }
 
+    /// Returns the restricted destinations, such as a cloud's metadata service, that the template opens.
+    fn allowed_egress(&self) -> Checked<Vec<spec::Destination>> {
+        let annotations = self.set.stateful.template.metadata.as_ref().and_then(|meta| meta.annotations.as_ref());
+        let Some(list) = annotations.and_then(|all| all.get(ALLOW_EGRESS_ANNOTATION)) else { return Ok(Vec::new()) };
+        let invalid = |cause: String| {
+            let field = format!("spec.template.metadata.annotations['{ALLOW_EGRESS_ANNOTATION}']");
+            Refusal::new(field, cause, "write IP[/PREFIX][:PORT], and separate several with commas")
+        };
+        list.split(',').map(|entry| entry.trim().parse().map_err(invalid)).collect()
+    }
+
     /// Maps what all containers share.
     fn map_pod(&mut self, findings: &mut Findings) {
         self.spec.restart = Some(Restart::Always);
@@ -278,9 +291,7 @@ impl Workload {
         self.spec.stop_timeout = seconds(self.pod.termination_grace_period_seconds.unwrap_or(GRACE_PERIOD_S));
         let ip = Some(spec::InterfaceAddress { ip: pod::GUEST_ADDRESS, prefix: pod::SUBNET_PREFIX });
         self.spec.nets = vec![spec::Net { cluster: true, ip, ..spec::Net::default() }];
-        // A pod reaches these: the services of its cloud and of its node.
-        let link_local = spec::Destination { network: Some((Ipv4Addr::new(169, 254, 0, 0), 16)), port: None };
-        self.spec.allow_egress = vec![link_local];
+        self.spec.allow_egress = findings.check(self.allowed_egress()).unwrap_or_default();
         for Container { source, field, .. } in &self.containers {
             for (index, port) in source.ports.iter().flatten().enumerate() {
                 if let Some(published) = findings.check(published_port(port, &format!("{field}.ports[{index}]")))
