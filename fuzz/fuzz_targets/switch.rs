@@ -133,9 +133,12 @@ impl<'a> Scenario<'a> {
         let names = gateway::dns::Names { common: members.clone().into(), ..Default::default() };
         let members = members.into();
         switch.control().update(control::Directory { members, names, forwards, ..Default::default() });
-        let connect = |_| {
+        let connect = |index| {
             let mut stream = UnixStream::connect(&path).expect("connect to the switch");
             stream.set_nonblocking(true).expect("make the stream non-blocking");
+            if index == 1 && selector & 0x80 != 0 {
+                stream.write_all(&wire::owner_preamble("v")).unwrap();
+            }
             stream.write_all(&wire::HELLO).unwrap();
             Guest { stream, received: Vec::new(), is_stream_corrupt: false }
         };

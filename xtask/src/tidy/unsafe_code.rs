@@ -5,7 +5,8 @@ use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
 /// The allowlist: files, and directories with a trailing `/`.
-const ALLOWED: [&str; 8] = [
+const ALLOWED: [&str; 9] = [
+    "crates/base/sandbox/src/sys.rs",
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
     "crates/machines/jit/src/memory.rs",

@@ -1,11 +1,13 @@
 //! Logging to standard error through an [`OutputQueue`], so that a blocked terminal or pipe never stalls a thread.
 //!
+//! A process must have one thread when it confines itself, so lines are written directly until [`start_queue`].
+//!
 //! If the queue is full, lines are dropped and counted. Standard output carries only the guest's console or results.
 
 use crate::errors::invalid_argument;
 use pollux_io::queue::{ItemKind, OutputQueue};
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::Writer;
@@ -31,9 +33,39 @@ impl FormatTime for Timestamps {
     }
 }
 
-/// The queue to standard error. `None` after [`Log::close`], or if its thread could not be started.
-#[derive(Clone)]
-pub struct Log(Arc<Mutex<Option<OutputQueue>>>);
+/// Where the lines go.
+enum Sink {
+    Direct,
+    Queue(OutputQueue),
+    /// After [`Log::close`].
+    Closed,
+}
+
+static SINK: Mutex<Sink> = Mutex::new(Sink::Direct);
+
+fn sink() -> MutexGuard<'static, Sink> {
+    SINK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write_directly(bytes: &[u8]) {
+    // A write error must not stop the workload, and may be temporary.
+    let _ = io::stderr().write_all(bytes);
+}
+
+/// Starts the thread that writes the lines from now on. If it cannot be started, they are still written directly.
+pub fn start_queue() {
+    let write = |lines: Vec<Vec<u8>>| {
+        write_directly(&lines.concat());
+        true
+    };
+    if let Ok(queue) = OutputQueue::spawn("log".into(), ItemKind::Lines, write) {
+        *sink() = Sink::Queue(queue);
+    }
+}
+
+/// The installed subscriber.
+#[derive(Clone, Copy)]
+pub struct Log;
 
 impl Log {
     /// Installs the global subscriber. Each `--verbose` raises the level. `POLLUX_LOG` overrides the level, and an
@@ -46,22 +78,16 @@ impl Log {
             let hint = "use a level such as `debug`, or a list of CRATE=LEVEL";
             invalid_argument(format!("cannot parse POLLUX_LOG: {error}"), hint)
         })?;
-        let write = |lines: Vec<Vec<u8>>| {
-            // A write error must not stop the workload, and may be temporary.
-            let _ = io::stderr().write_all(&lines.concat());
-            true
-        };
-        let log = Self(Arc::new(Mutex::new(OutputQueue::spawn("log".into(), ItemKind::Lines, write).ok())));
         tracing_subscriber::fmt()
             .with_max_level(tracing::Level::TRACE)
             .with_target(false)
             .with_timer(Timestamps(style == Style::Service || verbose > 0 || env_filter.is_some()))
             .with_ansi(crate::colour::Stream::Stderr.has_colours())
-            .with_writer(log.clone())
+            .with_writer(Self)
             .finish()
             .with(filter)
             .init();
-        Ok(log)
+        Ok(Self)
     }
 
     /// Prints a line after the queued log lines, regardless of the log level.
@@ -71,13 +97,15 @@ impl Log {
 
     /// Waits briefly for the queued lines to be written. Later lines are dropped.
     pub fn close(&self) {
-        let queue = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let queue = std::mem::replace(&mut *sink(), Sink::Closed);
         drop(queue);
     }
 
     fn try_enqueue(&self, line: Vec<u8>) {
-        if let Some(queue) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            queue.try_push(line);
+        match &*sink() {
+            Sink::Direct => write_directly(&line),
+            Sink::Queue(queue) => _ = queue.try_push(line),
+            Sink::Closed => {}
         }
     }
 }
@@ -100,6 +128,6 @@ impl MakeWriter<'_> for Log {
     type Writer = LineWriter;
 
     fn make_writer(&self) -> LineWriter {
-        LineWriter(self.clone())
+        LineWriter(*self)
     }
 }

@@ -190,11 +190,20 @@ enum Command {
     /// Write a part of a history; a replica starts this command
     #[command(hide = true)]
     HistoryWriter,
+    /// Do for a replica or the gateway what its sandbox forbids; those processes start this command
+    #[command(hide = true)]
+    Broker,
+    /// Check a guest in a sandbox; `pollux observe watch` starts this command
+    #[command(hide = true)]
+    Detector,
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
     Replica {
         /// The launch file, which has the specification, the role and the host's settings
         file: std::path::PathBuf,
+        /// The digest that the file must have
+        #[arg(long, value_name = "HEX")]
+        sha256: Option<String>,
         /// The control group to join
         #[arg(long, value_name = "DIR")]
         cgroup: Option<std::path::PathBuf>,
@@ -233,8 +242,18 @@ impl Command {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
             Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
-            Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter => logs::Style::Service,
+            Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter | Self::Broker => logs::Style::Service,
             _ => logs::Style::Client,
+        }
+    }
+
+    /// Whether the process confines itself, which it must do before it starts a thread.
+    fn is_confined(&self) -> bool {
+        match self {
+            Self::Run(args) => !args.detach && !args.dry_run,
+            Self::Debug(DebugCommand::Record(_)) | Self::Serve(commands::serve::ServeCommand::Gateway) => true,
+            Self::Replica { .. } | Self::Broker | Self::Observe(_) | Self::Top(_) | Self::Detector => true,
+            _ => false,
         }
     }
 
@@ -244,6 +263,8 @@ impl Command {
         match self {
             Self::Replica { .. } => c"pollux-replica",
             Self::HistoryWriter => c"pollux-history",
+            Self::Broker => c"pollux-broker",
+            Self::Detector => c"pollux-detector",
             Self::Serve(ServeCommand::Daemon { detach: false, stop: false, shutdown: false, .. }) => c"pollux-daemon",
             Self::Serve(ServeCommand::Gateway) => c"pollux-gateway",
             Self::Serve(ServeCommand::Pod { .. }) => c"pollux-pod",
@@ -261,13 +282,18 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     let global = &global;
     // A replica takes the host's directory from its launch file.
-    if !matches!(command, Command::Replica { .. } | Command::HistoryWriter) {
+    if !matches!(command, Command::Replica { .. } | Command::HistoryWriter | Command::Broker) {
         pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
     }
     match command {
-        Command::Run(args) => return run::run(*args, global),
+        Command::Run(args) => {
+            commands::image_installer::exit_with_parent();
+            return run::run(*args, global);
+        }
         Command::HistoryWriter => Ok(pollux_vmm::history::run_writer_process()?),
-        Command::Replica { file, cgroup } => return replica::run(&file, cgroup.as_deref()),
+        Command::Broker => pollux_vmm::broker::run_broker(),
+        Command::Detector => pollux_diagnose::run_detector(),
+        Command::Replica { file, sha256, cgroup } => return replica::run(&file, sha256.as_deref(), cgroup.as_deref()),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {
             return pollux_diagnose::debug(args, &global.diagnose_options()?);
@@ -339,8 +365,8 @@ fn usage_error(error: &Error) -> ExitCode {
 }
 
 fn main() -> ExitCode {
+    pollux_sandbox::report_refused_syscalls();
     pollux_native::run_if_guest_process();
-    commands::image_installer::exit_with_parent();
     completion::run_if_requested();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -370,6 +396,9 @@ fn main() -> ExitCode {
         Ok(log) => log,
         Err(error) => return usage_error(&error),
     };
+    if !command.is_confined() {
+        logs::start_queue();
+    }
     let report = |error: anyhow::Error| {
         let mut error = errors::from_command(&error, help::action(&help::path(&matches)));
         error.hint = error.hint.map(|hint| global.complete_hint(hint));

@@ -165,17 +165,18 @@ fn mismatched_replicas_report_the_cause_on_both_hosts() {
     let _primary = HostConfig::default().start_unprotected_primary(dir, "vm", &TINY_VM);
     let disk = blank_disk(dir, "b.img", 1 << 20);
     let program = ["--", "/bin/true"];
-    let cases = [
-        ("name", [&TINY_VM[..], &["--name", "other"]].concat(), "this backup is for other"),
-        ("disks", [&TINY_VM[..], &["--disk", &disk]].concat(), "disk"),
-        ("kind", program.to_vec(), "native"),
-    ];
+    let cases = [("disks", [&TINY_VM[..], &["--disk", &disk]].concat(), "disk"), ("kind", program.to_vec(), "native")];
     for (instance, flags, expected) in cases {
         let (backup, listen) = HostConfig::default().start_backup(dir, instance, &flags);
         let cause = add_backup(dir, "vm", &listen).expect_err("the replicas do not match");
         assert!(cause.contains(expected), "{cause}");
         eventually("the backup logs the cause", || backup.log().split("pairing failed").nth(1)?.find(expected));
     }
+    // The backup of another workload cannot read this one's claim, so it cannot authenticate.
+    let (backup, listen) =
+        HostConfig::default().start_backup(dir, "name", &[&TINY_VM[..], &["--name", "other"]].concat());
+    assert!(add_backup(dir, "vm", &listen).expect_err("the names differ").contains("could not prove"));
+    eventually("the backup logs the cause", || backup.log().find("a replica of other has no access"));
     let cause = add_backup(dir, "vm", "not a host").expect_err("the address is invalid");
     assert!(cause.contains("not a host"), "{cause}");
 }

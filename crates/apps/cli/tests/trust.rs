@@ -2,11 +2,11 @@
 //! rejected.
 
 use crate::common::*;
-use pollux_trust::{Invitation, Trust};
+use pollux_trust::{Invitation, Service, Trust};
 use pollux_types::Message;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 
 /// A switch, and a backup and a primary with the trust directories `b` and `a`.
@@ -38,16 +38,19 @@ fn replica_flags(dir: &Path, name: &str) -> Vec<String> {
     strings(&[&TINY_VM[..], &["--net", "cluster", "--disk", &path_in(dir, &format!("{name}.img"))]].concat())
 }
 
-/// Lets host `a` redeem a token of host `b`, which listens on `address`.
-fn exchange_keys(dir: &Path, address: &str) {
+/// Lets host `a` redeem a token of host `b`.
+fn exchange_keys(dir: &Path) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
     let invitation = Invitation {
         name: None,
         joiner_role: pollux_trust::Role::Host,
         issuer_role: pollux_trust::Role::Host,
-        addresses: vec![address.into()],
+        addresses: vec![listener.local_addr().expect("get the address").to_string()],
         validity: Invitation::DEFAULT_VALIDITY,
     };
-    let token = Trust::at(dir.join("b")).invite(&invitation).expect("issue a token");
+    let issuer = Trust::at(dir.join("b"));
+    let token = issuer.invite(&invitation).expect("issue a token");
+    std::thread::spawn(move || issuer.accept(listener.accept().expect("accept").0, Service::Daemon, TIMEOUT).is_ok());
     Trust::at(dir.join("a")).join(&token, &[], pollux_trust::HANDSHAKE_TIMEOUT).expect("redeem the token");
 }
 
@@ -58,7 +61,7 @@ impl Hosts {
             trust(dir, name, &["name", name]);
         }
         let (backup, listen) = host(dir, "b").start_backup(dir, "backup", &replica_flags(dir, "b"));
-        exchange_keys(dir, &listen);
+        exchange_keys(dir);
         blank_disk(dir, "a.img", 8 << 20);
         let primary = host(dir, "a").start_primary(dir, &listen, &replica_flags(dir, "a"));
         wait_paired(dir);

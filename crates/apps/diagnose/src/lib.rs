@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod core_file;
+mod detector;
 mod gdb_native;
 mod gdb_server;
 mod guest;
@@ -16,6 +17,7 @@ mod replay;
 mod views;
 mod watch;
 
+pub use detector::run_detector;
 pub use native_guest::native_sockets;
 pub use observe::{ObserveArgs, TopArgs, observe, top};
 pub use pollux_view::Socket;

@@ -10,20 +10,20 @@ use crate::remote::RemoteView;
 use crate::views::{self, View};
 use crate::watch::{self, WatchArgs};
 use crate::{Options, unsupported};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
 use pollux_api::{ReplicaStatus, WorkloadClient, paths};
 use pollux_machine::CowSnapshot;
 use pollux_observer::{CachedKernelInfo, Kernel, KernelInfo, MemoryView, SnapshotView};
+use pollux_sandbox::{Access, Job, Sandbox};
 use pollux_vmm::history::recording;
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::machine::load::load_vm;
-use pollux_vmm::sandbox::{self, SandboxScope};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const MAX_CACHE_BYTES: u64 = 1 << 20;
 
@@ -70,12 +70,21 @@ pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
     show_running(&options.workload(&args.name, args.backup)?, &View::Ps, options.json)
 }
 
+/// Leaves this process its open descriptors, and the right to create `output`.
+fn confine(output: Option<&Path>) -> Result<()> {
+    let mut sandbox = Sandbox::new(if output.is_some() { Job::ObserverWithOutput } else { Job::Observer });
+    if let Some(directory) = output.and_then(Path::parent) {
+        sandbox.allow(Path::new(".").join(directory), Access::Create);
+    }
+    sandbox.enter().context("cannot confine the observer")
+}
+
 /// Prints a view of a running workload. The process stays in the sandbox.
 fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8> {
     let settings = watch_settings(workload)?;
     let (mut session, mut cache) = KernelInfoCache::open_with_session(workload)?;
     let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
-    sandbox::enter(SandboxScope::Process, view.file())?;
+    confine(view.file())?;
     if session.is_native() {
         return views::show(&NativeGuest::new(&mut session)?, observation, view, json).map(|()| 0);
     }
@@ -107,13 +116,13 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
             ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
             let mut timeline = native_replay::NativeTimeline::open(path)?;
             timeline.go_to(args.at)?;
-            sandbox::enter(SandboxScope::Process, view.file())?;
+            confine(view.file())?;
             views::show(&NativeGuest::new(timeline.machine())?, Observation::default(), &view, json).map(|()| 0)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
             recording::seek_to(&mut timeline, args.at)?;
-            sandbox::enter(SandboxScope::Process, view.file())?;
+            confine(view.file())?;
             show(
                 &view,
                 json,
@@ -126,7 +135,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
             let mut machine = load_vm(path)?;
             machine.begin_snapshot();
             let machine = machine.inspector().ok_or_else(|| unsupported_error("its memory cannot be read"))?;
-            sandbox::enter(SandboxScope::Process, view.file())?;
+            confine(view.file())?;
             show(&view, json, Observation::default(), &SnapshotView::new(machine), &mut KernelInfoCache::default())
         }
     }

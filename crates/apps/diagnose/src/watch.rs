@@ -2,29 +2,25 @@
 //! reacts to them.
 //!
 //! One thread opens an inspection session per interval, and another waits for the session that starts when the guest
-//! reboots or exits. A sandboxed thread checks both, the main thread reports, and a last thread runs the actions. If the
-//! replica disappears, the command waits for it to return. The detectors are in `pollux_observer::detect`.
+//! reboots or exits. The [`Detector`] checks both, the main thread reports, and a last thread runs the actions. If the
+//! replica disappears, the command waits for it to return.
 //!
 //! Invariant: an action uses no command, URL or local path that only the cluster has named.
 
-use crate::guest::{age_ms, thresholds};
-use crate::native_guest::LibraryOs;
-use crate::remote::RemoteView;
-use crate::views::{finding_lines, sanitize};
+use crate::detector::{Check, Detector, Event, Report};
+use crate::views::sanitize;
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use pollux_api::allowlist::{Allowlist, AllowlistFile, Entry};
 use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
-use pollux_observer::detect::watch::{Change, Watch};
-use pollux_observer::detect::{Finding, STALE_VIEW};
+use pollux_observer::detect::STALE_VIEW;
 use pollux_view::{FINDING_NAMES, is_finding_name};
 use pollux_vmm::control::termination::Cancellation;
 use pollux_vmm::history::snapshot::{self, SnapshotOptions};
 use pollux_vmm::inspect::InspectClient;
-use pollux_vmm::sandbox::{self, SandboxScope};
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
@@ -43,9 +39,6 @@ const MAX_JSON_BYTES: usize = 60_000;
 const WEBHOOK_ATTEMPTS: u32 = 4;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Limits for the findings in the replica's status: characters per finding, and total bytes.
-const MAX_STATUS_CHARS: usize = 200;
-const MAX_STATUS_BYTES: usize = 3000;
 /// The kind that matches every fault of the guest.
 const ANY: &str = "any";
 
@@ -116,14 +109,33 @@ impl FromStr for Reaction {
     }
 }
 
-impl Reaction {
-    fn matches(&self, finding: &Finding) -> bool {
-        [finding.kind, finding.detector].contains(&self.kind.as_str()) || self.kind == ANY && finding.kind != STALE_VIEW
+/// The names by which a reaction selects a finding.
+#[derive(Clone, Copy, Debug)]
+struct FindingNames {
+    detector: &'static str,
+    kind: &'static str,
+}
+
+impl FindingNames {
+    /// Returns `None` for an unknown name. The kind becomes part of a path.
+    fn of(report: &Report) -> Option<Self> {
+        let known =
+            |field| FINDING_NAMES.split(' ').find(|name| report.finding.get(field).is_some_and(|value| value == name));
+        Some(Self { detector: known("detector").unwrap_or_default(), kind: known("kind")? })
     }
 }
 
-/// The result of a check: the changes, and the request that puts all current findings into the status.
-type CheckResult = Result<(Vec<Change>, ReplicaRequest), String>;
+impl Reaction {
+    fn matches(&self, finding: FindingNames) -> bool {
+        if self.kind == ANY {
+            return finding.kind != STALE_VIEW;
+        }
+        self.kind == finding.kind || self.kind == finding.detector
+    }
+}
+
+/// The result of a check, or the failure of the detector's process.
+type CheckResult = io::Result<Result<Check, String>>;
 type SessionResult = Result<InspectClient, pollux_api::Error>;
 
 /// Which local resources of the workload's specification the actions may use.
@@ -222,7 +234,7 @@ pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Opti
             }
         })?;
         let mut actions = ActionQueue { sender: action_sender, last_run: BTreeMap::new() };
-        let report = |change: &Change| report_change(&args, (&workload.name, options.json), &mut actions, change);
+        let report = |report| print_and_react(&args, (&workload.name, options.json), &mut actions, report);
         check_repeatedly(workload, settings, args.count, cancel, report)
     })
 }
@@ -232,28 +244,30 @@ fn check_repeatedly(
     settings: spec::Watch,
     limit: Option<u64>,
     cancel: &Cancellation,
-    mut report: impl FnMut(&Change) -> Result<()>,
+    mut report: impl FnMut(Report) -> Result<()>,
 ) -> Result<u8> {
     let sessions = open_sessions(workload, settings.interval.map_or(Duration::from_secs(1), |interval| interval.0))?;
+    let detector = Detector::spawn(&settings).context("cannot start the detector")?;
     let (result_sender, results) = channel();
     std::thread::Builder::new()
         .name("inspect".into())
-        .spawn(move || check_sessions(settings, &sessions, &result_sender))?;
+        .spawn(move || check_sessions(detector, &sessions, &result_sender))?;
     let mut count = 0;
     let mut last_error = None;
     while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
         match results.recv_timeout(POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => continue,
             Err(RecvTimeoutError::Disconnected) => bail!("cannot watch {}: the observer has failed", workload.name),
-            Ok(Ok((changes, status_update))) => {
+            Ok(Err(error)) => bail!("cannot watch {}: the detector has failed: {error}", workload.name),
+            Ok(Ok(Ok(Check { reports, active, age_ms }))) => {
                 last_error = None;
-                let _ = workload.call(status_update);
-                changes.iter().try_for_each(&mut report)?;
+                let _ = workload.call(ReplicaRequest::Findings { findings: active, age_ms });
+                reports.into_iter().try_for_each(&mut report)?;
             }
             // Log each cause only once, because the replica may be unavailable for a long time.
-            Ok(Err(cause)) => {
+            Ok(Ok(Err(cause))) => {
                 if last_error.as_ref() != Some(&cause) {
-                    tracing::warn!(workload = workload.name, "{cause}; retrying");
+                    tracing::warn!(workload = workload.name, "{}; retrying", sanitize(&cause));
                 }
                 last_error = Some(cause);
             }
@@ -291,77 +305,44 @@ fn open_sessions(workload: &WorkloadClient, interval: Duration) -> Result<Receiv
     Ok(sessions)
 }
 
-/// Checks each session that it receives. The thread is sandboxed, because it parses guest data.
-fn check_sessions(settings: spec::Watch, sessions: &Receiver<SessionResult>, result_sender: &Sender<CheckResult>) {
-    if let Err(error) = sandbox::enter(SandboxScope::Thread, None) {
-        return drop(result_sender.send(Err(describe(&error))));
-    }
-    let mut watch = Watch::new(thresholds(&settings), None);
-    watch.ignored = settings.ignore;
-    while let Ok(session) = sessions.recv() {
-        let result = check_session(&mut watch, session).map_err(|error| describe(&error));
-        let update = ReplicaRequest::Findings { findings: active_findings(&watch), age_ms: watch.age_ms.unwrap_or(0) };
-        if result_sender.send(result.map(|changes| (changes, update))).is_err() {
+fn check_sessions(mut detector: Detector, sessions: &Receiver<SessionResult>, result_sender: &Sender<CheckResult>) {
+    for session in sessions {
+        let result = match session {
+            Ok(session) => detector.check(session),
+            Err(error) => Ok(Err(error.message)),
+        };
+        if result_sender.send(result).is_err() {
             return;
         }
     }
 }
 
-fn check_session(watch: &mut Watch, session: SessionResult) -> Result<Vec<Change>> {
-    let mut session = session.map_err(|error| anyhow!(error.message))?;
-    watch.age_ms = Some(age_ms(&session.state));
-    if session.is_native() {
-        let view = session.view()?;
-        // The clock of a paused guest also stands still, but its threads are not late.
-        let mut threads = view.programs.iter().flat_map(|program| &program.threads);
-        let is_idle = view.icount == session.state.icount && threads.all(|thread| thread.state != 'R');
-        let idle_ns = if is_idle { session.state.idle_ns } else { 0 };
-        return Ok(watch.check_view(&view, view.system.up_ns.saturating_add(idle_ns)));
-    }
-    let view = RemoteView::new(session);
-    let changes = watch.check(&view);
-    // Report a session error first, because it would be the cause of any detector error.
-    view.take_error()?;
-    Ok(changes?)
-}
-
-/// Returns the messages of the current findings, truncated to the limits of a status.
-fn active_findings(watch: &Watch) -> Vec<String> {
-    let mut remaining_bytes = MAX_STATUS_BYTES;
-    let messages =
-        watch.active().map(|finding| sanitize(&finding.message).chars().take(MAX_STATUS_CHARS).collect::<String>());
-    let fits = |text: &String| {
-        let bytes = serde_json::to_string(text).map_or(usize::MAX, |json| json.len() + 1);
-        remaining_bytes.checked_sub(bytes).map(|rest| remaining_bytes = rest).is_some()
-    };
-    messages.take_while(fits).collect()
-}
-
-fn report_change(
+fn print_and_react(
     args: &WatchArgs,
     (name, as_json): (&str, bool),
     actions: &mut ActionQueue,
-    change: &Change,
+    mut report: Report,
 ) -> Result<()> {
-    let (event, finding) = match change {
-        Change::Found(finding) => ("found", finding),
-        Change::Resolved(finding) => ("resolved", finding),
+    let to_json = |report: &Report| {
+        serde_json::json!({ "event": report.event, "workload": name, "finding": report.finding }).to_string()
     };
-    let json = |finding| serde_json::json!({ "event": event, "workload": name, "finding": finding });
-    let mut out = std::io::stdout().lock();
-    match (as_json, change) {
-        (true, _) => writeln!(out, "{}", json(finding))?,
-        (false, Change::Found(finding)) => writeln!(out, "{}", sanitize(&finding_lines(finding)))?,
-        (false, Change::Resolved(finding)) => writeln!(out, "resolved: {}", sanitize(&finding.message))?,
+    let mut json = to_json(&report);
+    let mut out = io::stdout().lock();
+    if as_json {
+        writeln!(out, "{json}")?;
+    } else {
+        writeln!(out, "{}", sanitize(&report.text))?;
     }
     out.flush()?;
-    if matches!(change, Change::Found(_)) {
-        let mut text = json(finding).to_string();
-        if text.len() > MAX_JSON_BYTES {
-            text = json(&Finding { evidence: Vec::new(), ..finding.clone() }).to_string();
-        }
-        actions.enqueue(args, finding, &text);
+    if report.event == Event::Resolved {
+        return Ok(());
     }
+    if json.len() > MAX_JSON_BYTES {
+        report.finding.insert("evidence".into(), serde_json::json!([]));
+        json = to_json(&report);
+    }
+    ensure!(json.len() <= MAX_JSON_BYTES, "the detector has sent a finding that is too long");
+    actions.enqueue(args, FindingNames::of(&report).context("the detector has sent an unknown finding")?, &json);
     Ok(())
 }
 
@@ -373,7 +354,7 @@ struct ActionQueue {
 }
 
 impl ActionQueue {
-    fn enqueue(&mut self, args: &WatchArgs, finding: &Finding, json: &str) {
+    fn enqueue(&mut self, args: &WatchArgs, finding: FindingNames, json: &str) {
         for (index, reaction) in args.on.iter().enumerate().filter(|(_, reaction)| reaction.matches(finding)) {
             let key = (index, finding.kind);
             let kind = finding.kind;
@@ -489,11 +470,11 @@ mod tests {
     #[test]
     fn parses_and_matches_reactions() {
         let parse = |text: &str| text.parse::<Reaction>();
-        let finding = Finding { detector: "hang", kind: "hung-task", ..Finding::default() };
+        let finding = FindingNames { detector: "hang", kind: "hung-task" };
         for (text, matches) in
             [("hung-task=stop", true), ("hang=exec:true", true), ("any=snapshot:/x", true), ("crash=stop", false)]
         {
-            assert_eq!(parse(text).expect("parse the reaction").matches(&finding), matches, "{text}");
+            assert_eq!(parse(text).expect("parse the reaction").matches(finding), matches, "{text}");
         }
         for text in ["stop", "any=exec:", "any=reboot", "any=webhook:ftp://x", "any=webhook:https://x"] {
             assert!(parse(text).is_err(), "{text}");

@@ -124,25 +124,31 @@ impl LaunchHost {
 
 impl Launch {
     /// Reads a launch file of at most 4 MiB. The relative paths of the specification are resolved against the file's
-    /// directory.
+    /// directory. A process that an earlier replica has left behind can write there, so a daemon also gives `digest`.
     ///
-    /// Fails with `InvalidFile` if the file cannot be read or parsed.
-    pub fn read(path: &Path) -> Result<Self, Error> {
+    /// Fails with `InvalidFile` if the file cannot be read or parsed, or has another digest.
+    pub fn read(path: &Path, digest: Option<&str>) -> Result<Self, Error> {
         let invalid = |cause: io::Error| {
             Error::new(ErrorCode::InvalidFile, format!("cannot read the launch file {}: {cause}", path.display()))
         };
         let path = std::path::absolute(path).map_err(invalid)?;
         let bytes = read_regular_file(&path).map_err(invalid)?;
+        if digest.is_some_and(|digest| digest != pollux_fs::digest(&bytes)) {
+            return Err(invalid(io::Error::other("it has changed since the daemon wrote it")));
+        }
         let mut launch: Self = serde_json::from_slice(&bytes).map_err(|error| invalid(error.into()))?;
         launch.spec.resolve_paths(path.parent().unwrap_or(&path));
         Ok(launch)
     }
 
-    /// Replaces the file at `path`. Only its owner can read it, because the specification may contain passwords.
+    /// Replaces the file at `path`, and returns its digest. Only its owner can read it, because the specification may
+    /// contain passwords.
     ///
     /// Fails if a path is not UTF-8, or if the file cannot be written.
-    pub fn write(&self, path: &Path) -> io::Result<()> {
-        pollux_fs::replace(path, 0o600, &serde_json::to_vec_pretty(self)?)
+    pub fn write(&self, path: &Path) -> io::Result<String> {
+        let bytes = serde_json::to_vec_pretty(self)?;
+        pollux_fs::replace(path, 0o600, &bytes)?;
+        Ok(pollux_fs::digest(&bytes))
     }
 }
 
@@ -202,20 +208,22 @@ mod tests {
         host.allow_stale_disks.push("db@3".parse().unwrap());
         let role = LaunchRole::Backup { listen: "127.0.0.1:0".into() };
         let mut launch = Launch { spec: Spec { machine, ..Spec::default() }, role, host };
-        launch.write(&file).unwrap();
+        let digest = launch.write(&file).unwrap();
         launch.spec.resolve_paths(directory.path());
-        assert_eq!(Launch::read(&file), Ok(launch));
+        assert_eq!(Launch::read(&file, Some(&digest)), Ok(launch.clone()));
+        launch.write(&file).unwrap();
+        assert_eq!(Launch::read(&file, Some(&digest)).unwrap_err().code, ErrorCode::InvalidFile);
     }
 
     #[test]
     fn bad_launch_file_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("launch.json");
-        assert_eq!(Launch::read(&file).unwrap_err().code, ErrorCode::InvalidFile);
-        assert_eq!(Launch::read(directory.path()).unwrap_err().code, ErrorCode::InvalidFile);
+        assert_eq!(Launch::read(&file, None).unwrap_err().code, ErrorCode::InvalidFile);
+        assert_eq!(Launch::read(directory.path(), None).unwrap_err().code, ErrorCode::InvalidFile);
         for text in ["", "{}", r#"{"spec":{},"role":"observer"}"#] {
             std::fs::write(&file, text).unwrap();
-            assert_eq!(Launch::read(&file).unwrap_err().code, ErrorCode::InvalidFile, "{text}");
+            assert_eq!(Launch::read(&file, None).unwrap_err().code, ErrorCode::InvalidFile, "{text}");
         }
     }
 }

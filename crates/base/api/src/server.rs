@@ -24,7 +24,7 @@ pub struct Server(PathBuf);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
+        let _ = pollux_fs::socket::unbind(&self.0);
     }
 }
 

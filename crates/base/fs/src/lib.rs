@@ -2,9 +2,11 @@
 //! the directory.
 //!
 //! [`file_digest`] identifies a file by its content. [`socket`] has helpers to bind, serve and connect to Unix sockets, and
-//! [`ports`] chooses free ports. [`HeaderLimit`] protects the reader of a tar archive.
+//! [`ports`] chooses free ports. [`HeaderLimit`] protects the reader of a tar archive. A confined process reaches
+//! what its sandbox forbids through its [`broker`].
 #![forbid(unsafe_code)]
 
+pub mod broker;
 mod digest;
 mod header_limit;
 pub mod ports;

@@ -1,10 +1,11 @@
 //! Unix socket helpers: a `bind` that replaces only stale sockets, a `connect` with a timeout, and an accept
-//! loop that survives errors.
+//! loop that survives errors. In a confined process, the [broker](crate::broker) creates and removes the sockets.
 
+use crate::broker::{self, files::Request};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,6 +20,9 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_millis(200);
 /// Listens at `path`, replacing a stale socket. Fails if the socket is in use or `path` is another type of
 /// file.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
+    if broker::is_installed() {
+        return Request::Bind(path.into()).get_descriptor();
+    }
     match std::fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, "file exists and is not a socket"));
@@ -36,11 +40,37 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
+/// Like [`bind`], with mode 0600.
+///
+/// Fails as that does.
+pub fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    if broker::is_installed() {
+        return Request::BindPrivate(path.into()).get_descriptor();
+    }
+    let listener = bind(path)?;
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Removes the file of a socket that this process has bound. Fails as `unlink(2)` does.
+pub fn unbind(path: &Path) -> io::Result<()> {
+    if broker::is_installed() {
+        return Request::Unbind(path.into()).send().map(drop);
+    }
+    if !std::fs::symlink_metadata(path)?.file_type().is_socket() {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the file is not a socket"));
+    }
+    std::fs::remove_file(path)
+}
+
 /// Connects to a socket, retrying until `timeout` while its backlog is full. A blocking `connect` would wait
 /// forever for a stopped process.
 ///
 /// Fails with `TimedOut` if the backlog stays full, and otherwise as `connect(2)` does.
 pub fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
+    if broker::is_installed() {
+        return Request::Connect { path: path.into(), timeout }.get_descriptor();
+    }
     let started = Instant::now();
     let address = SocketAddrUnix::new(path)?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;

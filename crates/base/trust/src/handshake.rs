@@ -3,9 +3,9 @@
 //! ```text
 //!  client                                    server
 //!    ── mutual TLS handshake ──
-//!    ◄── ServerHello {key rotations}
+//!    ◄── ServerHello {key rotations, delegation}
 //!  checks the server's key and role, or disconnects
-//!    ── ClientHello {key rotations, token secret if joining} ──►
+//!    ── ClientHello {key rotations, delegation, token secret if joining} ──►
 //!                                            checks the client's key and role, or its token
 //!    ◄── Welcome, or the reason the token was rejected
 //! ```
@@ -16,6 +16,7 @@
 //! Wire format: a little-endian `u16` length, then a postcard-encoded message. ALPN names the service and its version.
 
 pub mod fuzz;
+use crate::delegation::{Credentials, KeySource, Scope};
 use crate::key::PublicKey;
 use crate::known::{KnownPeersError, MAX_ADDRESSES, Peer, Role, check_address, check_name};
 use crate::stream::Stream;
@@ -31,8 +32,9 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 /// ALPN identifier that a joining client sends instead of a service.
-const JOIN_ALPN: &[u8] = b"pollux-join/1";
+const JOIN_ALPN: &[u8] = b"pollux-join/2";
 const MAX_MESSAGE_BYTES: usize = 8192;
+const INVALID_DELEGATION: &str = "the peer's delegation has an invalid signature";
 
 /// The purpose of a connection, which determines the roles allowed at each end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,10 +52,10 @@ pub enum Service {
 impl Service {
     fn alpn(self) -> &'static [u8] {
         match self {
-            Self::Replication => b"pollux-link/1",
-            Self::GatewayLink => b"pollux-gateway/1",
-            Self::Daemon => b"pollux-orders/1",
-            Self::Witness => b"pollux-claims/1",
+            Self::Replication => b"pollux-link/2",
+            Self::GatewayLink => b"pollux-gateway/2",
+            Self::Daemon => b"pollux-orders/2",
+            Self::Witness => b"pollux-claims/2",
         }
     }
 
@@ -92,13 +94,13 @@ impl std::fmt::Display for Service {
 /// The server's first message.
 #[derive(Serialize, Deserialize)]
 struct ServerHello {
-    rotations: Vec<KeyRotation>,
+    credentials: Credentials,
 }
 
 /// The client's reply to [`ServerHello`].
 #[derive(Serialize, Deserialize)]
 struct ClientHello {
-    rotations: Vec<KeyRotation>,
+    credentials: Credentials,
     join: Option<JoinRequest>,
 }
 
@@ -357,6 +359,39 @@ fn roles(peer: &Peer) -> String {
     peer.roles.iter().map(Role::to_string).collect::<Vec<_>>().join(", ")
 }
 
+/// What a TLS handshake has established.
+#[derive(Clone, Copy, Debug)]
+struct Session {
+    peer_key: PublicKey,
+    binding: [u8; 32],
+}
+
+/// A client's session, once the server's hello has arrived.
+struct OpenedSession {
+    tls: Connection,
+    session: Session,
+    own_key: PublicKey,
+    own: Credentials,
+    server: Credentials,
+}
+
+/// Returns what the peer with `credentials` is, if it may not use or provide `service`. `own` is this side's scope.
+fn unauthorised_as(
+    peer: &Peer,
+    credentials: &Credentials,
+    own: Option<&Scope>,
+    service: Service,
+    allowed: &[Role],
+) -> Option<String> {
+    if !peer.has_any_role(allowed) {
+        return Some(roles(peer));
+    }
+    let scope = credentials.scope()?;
+    // Only a host delegates.
+    let is_allowed = peer.has_any_role(&[Role::Host]) && scope.allows(service, own);
+    (!is_allowed).then(|| scope.to_string())
+}
+
 /// A TLS session that exchanges handshake messages under a deadline.
 struct Handshake<'a> {
     tls: &'a mut Connection,
@@ -364,12 +399,18 @@ struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
-    fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        let bytes = postcard::to_allocvec(message).map_err(io::Error::other)?;
-        let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+    /// Completes the TLS handshake.
+    fn establish(&mut self) -> io::Result<Session> {
         while self.tls.is_handshaking() {
             self.tls.complete_io(&mut self.transport)?;
         }
+        let peer_key = tls::peer_key(self.tls).ok_or_else(|| io::Error::other("the peer presented no key"))?;
+        Ok(Session { peer_key, binding: tls::binding(self.tls)? })
+    }
+
+    fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let bytes = postcard::to_allocvec(message).map_err(io::Error::other)?;
+        let length = u16::try_from(bytes.len()).map_err(io::Error::other)?;
         self.tls.writer().write_all(&[&length.to_le_bytes(), &bytes[..]].concat())?;
         while self.tls.wants_write() {
             self.tls.complete_io(&mut self.transport)?;
@@ -447,67 +488,7 @@ impl Trust {
     /// accept the peer, and with `Rejected` if the peer does not accept this host. `Unreachable` is an error of the
     /// socket, and `Trust` one of the trust directory.
     pub fn connect_on(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Stream, ConnectError> {
-        let deadline = Instant::now() + timeout;
-        let address = socket.peer_addr().map_err(ConnectError::Unreachable)?;
-        let timeouts = timeouts(&socket).map_err(ConnectError::Unreachable)?;
-        let (mut tls, key, server_hello) = self.start_handshake(&socket, address, service.alpn(), deadline)?;
-        let peer = self.verify_server(address, service, key, &server_hello)?;
-        let own_key = self.key()?;
-        // In TLS 1.3, a client learns that its key was rejected only when a later read or write fails.
-        let rejection_error = |error: io::Error| match error.kind() {
-            ErrorKind::TimedOut => ConnectError::Handshake { address, reason: failure_reason(&error) },
-            _ => ConnectError::Rejected { address, own_key },
-        };
-        let client_hello = ClientHello { rotations: self.rotations()?, join: None };
-        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        let response = handshake.send(&client_hello).and_then(|()| handshake.receive());
-        match response.map_err(rejection_error)? {
-            HandshakeResponse::Welcome => Stream::new(socket, tls, peer, timeouts).map_err(ConnectError::Unreachable),
-            HandshakeResponse::Refused(_) => Err(ConnectError::Rejected { address, own_key }),
-        }
-    }
-
-    /// Performs the TLS handshake and returns the session, the server's key and its hello.
-    fn start_handshake(
-        &self,
-        socket: &TcpStream,
-        address: SocketAddr,
-        alpn: &[u8],
-        deadline: Instant,
-    ) -> Result<(Connection, PublicKey, ServerHello), ConnectError> {
-        let handshake_error = |reason: String| ConnectError::Handshake { address, reason };
-        socket.set_nodelay(true).map_err(ConnectError::Unreachable)?;
-        let key = self.host_key()?;
-        let mut tls = tls::client(&key, alpn, address.ip()).map_err(|error| handshake_error(error.to_string()))?;
-        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket, deadline } };
-        let server_hello = handshake.receive().map_err(|error| handshake_error(failure_reason(&error)))?;
-        let key = tls::peer_key(&tls).ok_or_else(|| handshake_error("the peer presented no key".into()))?;
-        Ok((tls, key, server_hello))
-    }
-
-    /// Returns the server's entry if its key is known in a role that may provide `service`.
-    fn verify_server(
-        &self,
-        address: SocketAddr,
-        service: Service,
-        key: PublicKey,
-        server_hello: &ServerHello,
-    ) -> Result<Peer, ConnectError> {
-        if let Some(peer) = self.identify_peer(key, &server_hello.rotations)? {
-            if peer.has_any_role(service.server_roles()) {
-                return Ok(peer);
-            }
-            let roles = roles(&peer);
-            return Err(ConnectError::Role { address, name: peer.name, roles, service });
-        }
-        let known = self.known_peers()?;
-        let matches_address = |peer: &&Peer| peer.has_any_role(service.server_roles()) && peer.has_ip(address.ip());
-        Err(match known.peers().iter().find(matches_address) {
-            Some(Peer { name, key: old, .. }) => {
-                ConnectError::KeyChanged { address, name: name.clone(), old: (*old).into(), new: key.into() }
-            }
-            None => ConnectError::Unknown { address, key },
-        })
+        KeySource::of(self)?.connect_on(socket, service, timeout)
     }
 
     /// Redeems a token at its issuer, so that both hosts know each other. `own_addresses` are this host's
@@ -579,9 +560,12 @@ impl Trust {
         deadline: Instant,
     ) -> Result<PublicKey, JoinError> {
         let socket = tcp_connect(address, deadline)?;
-        let (mut tls, key, server_hello) = self.start_handshake(&socket, address, JOIN_ALPN, deadline)?;
+        let OpenedSession { mut tls, session, server, .. } =
+            KeySource::Directory(self).start_handshake(&socket, address, JOIN_ALPN, deadline)?;
+        // A process with a delegation redeems no token.
+        let key = session.peer_key;
         let starts_at_token_key = |rotation: &KeyRotation| rotation.starts_at(token.key);
-        if key != token.key && !KeyRotation::chain_to(&server_hello.rotations, key).any(starts_at_token_key) {
+        if key != token.key && !KeyRotation::chain_to(&server.rotations, key).any(starts_at_token_key) {
             return Err(JoinError::KeyMismatch { address, expected: token.key, found: key });
         }
         let addresses = own_addresses.iter().take(MAX_ADDRESSES).cloned().collect();
@@ -590,7 +574,9 @@ impl Trust {
         let cluster = self.cluster()?;
         let join = Some(JoinRequest { secret, name, addresses, cluster });
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        let response = handshake.send(&ClientHello { rotations: Vec::new(), join }).and_then(|()| handshake.receive());
+        let response = handshake
+            .send(&ClientHello { credentials: Credentials::default(), join })
+            .and_then(|()| handshake.receive());
         match response.map_err(|error| ConnectError::Handshake { address, reason: failure_reason(&error) })? {
             HandshakeResponse::Welcome => Ok(key),
             HandshakeResponse::Refused(reason) => Err(JoinError::Refused { name: token.name.clone(), reason }),
@@ -603,41 +589,7 @@ impl Trust {
     /// Fails with `Handshake` if the connection fails or times out, with `Unknown` or `Role` if the client may not use
     /// `service`, with `Token` if a join is refused, and with `Trust` if the trust directory cannot be used.
     pub fn accept(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Accepted, AcceptError> {
-        let deadline = Instant::now() + timeout;
-        let handshake_error = |error: io::Error| AcceptError::Handshake(failure_reason(&error));
-        socket.set_nodelay(true).map_err(handshake_error)?;
-        let timeouts = timeouts(&socket).map_err(handshake_error)?;
-        let mut tls = tls::server(&self.host_key()?, &[service.alpn(), JOIN_ALPN])
-            .map_err(|error| AcceptError::Handshake(error.to_string()))?;
-        let server_hello = ServerHello { rotations: self.rotations()? };
-        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        let client_hello: ClientHello =
-            handshake.send(&server_hello).and_then(|()| handshake.receive()).map_err(handshake_error)?;
-        let key = tls::peer_key(&tls).ok_or_else(|| AcceptError::Handshake("the peer presented no key".into()))?;
-        let is_join = tls.alpn_protocol() == Some(JOIN_ALPN);
-        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        if let Some(join) = client_hello.join
-            && is_join
-        {
-            return match self.validate_and_redeem(key, join)? {
-                Ok(peer) => {
-                    handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
-                    Ok(Accepted::Joined(peer))
-                }
-                Err(reason) => {
-                    handshake.send(&HandshakeResponse::Refused(reason.clone())).map_err(handshake_error)?;
-                    Err(AcceptError::Token(reason))
-                }
-            };
-        }
-        let peer = self.identify_peer(key, &client_hello.rotations)?.ok_or(AcceptError::Unknown(key))?;
-        if is_join || tls.alpn_protocol() != Some(service.alpn()) || !peer.has_any_role(service.client_roles()) {
-            let roles = roles(&peer);
-            return Err(AcceptError::Role { name: peer.name, roles, service });
-        }
-        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
-        Stream::new(socket, tls, peer, timeouts).map(Accepted::Stream).map_err(handshake_error)
+        KeySource::of(self)?.accept(socket, service, timeout)
     }
 
     fn validate_and_redeem(
@@ -655,17 +607,160 @@ impl Trust {
     }
 }
 
+impl KeySource<'_> {
+    /// See [`Trust::connect_on`].
+    pub(crate) fn connect_on(
+        &self,
+        socket: TcpStream,
+        service: Service,
+        timeout: Duration,
+    ) -> Result<Stream, ConnectError> {
+        let deadline = Instant::now() + timeout;
+        let address = socket.peer_addr().map_err(ConnectError::Unreachable)?;
+        let timeouts = timeouts(&socket).map_err(ConnectError::Unreachable)?;
+        let OpenedSession { mut tls, session, own_key, own, server } =
+            self.start_handshake(&socket, address, service.alpn(), deadline)?;
+        let peer = self.verify_server(address, service, session, &server, own.scope())?;
+        // In TLS 1.3, a client learns that its key was rejected only when a later read or write fails.
+        let rejection_error = |error: io::Error| match error.kind() {
+            ErrorKind::TimedOut => ConnectError::Handshake { address, reason: failure_reason(&error) },
+            _ => ConnectError::Rejected { address, own_key },
+        };
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        let response = handshake.send(&ClientHello { credentials: own, join: None }).and_then(|()| handshake.receive());
+        match response.map_err(rejection_error)? {
+            HandshakeResponse::Welcome => Stream::new(socket, tls, peer, timeouts).map_err(ConnectError::Unreachable),
+            HandshakeResponse::Refused(_) => Err(ConnectError::Rejected { address, own_key }),
+        }
+    }
+
+    /// Performs the TLS handshake, and waits for the server's hello.
+    fn start_handshake(
+        &self,
+        socket: &TcpStream,
+        address: SocketAddr,
+        alpn: &[u8],
+        deadline: Instant,
+    ) -> Result<OpenedSession, ConnectError> {
+        let handshake_error = |reason: String| ConnectError::Handshake { address, reason };
+        socket.set_nodelay(true).map_err(ConnectError::Unreachable)?;
+        let key = self.session_key()?;
+        let mut tls = tls::client(&key, alpn, address.ip()).map_err(|error| handshake_error(error.to_string()))?;
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket, deadline } };
+        let session = handshake.establish().map_err(|error| handshake_error(failure_reason(&error)))?;
+        let ServerHello { credentials: server } =
+            handshake.receive().map_err(|error| handshake_error(failure_reason(&error)))?;
+        let own = self.credentials(key.public(), &session.binding)?;
+        let own_key = own.host_key(key.public(), &session.binding).unwrap_or(key.public());
+        Ok(OpenedSession { tls, session, own_key, own, server })
+    }
+
+    /// Returns the server's entry if its key is known in a role that may provide `service`.
+    fn verify_server(
+        &self,
+        address: SocketAddr,
+        service: Service,
+        session: Session,
+        server: &Credentials,
+        own: Option<&Scope>,
+    ) -> Result<Peer, ConnectError> {
+        let Some(key) = server.host_key(session.peer_key, &session.binding) else {
+            return Err(ConnectError::Handshake { address, reason: INVALID_DELEGATION.into() });
+        };
+        if let Some(peer) = self.identify(key, &server.rotations)? {
+            return match unauthorised_as(&peer, server, own, service, service.server_roles()) {
+                None => Ok(peer),
+                Some(roles) => Err(ConnectError::Role { address, name: peer.name, roles, service }),
+            };
+        }
+        let known = self.known_peers()?;
+        let matches_address = |peer: &&Peer| peer.has_any_role(service.server_roles()) && peer.has_ip(address.ip());
+        Err(match known.peers().iter().find(matches_address) {
+            Some(Peer { name, key: old, .. }) => {
+                ConnectError::KeyChanged { address, name: name.clone(), old: (*old).into(), new: key.into() }
+            }
+            None => ConnectError::Unknown { address, key },
+        })
+    }
+
+    /// Returns the client's entry if its key is known in a role that may use `service`.
+    fn verify_client(
+        &self,
+        service: Service,
+        session: Session,
+        client: &Credentials,
+        own: Option<&Scope>,
+    ) -> Result<Peer, AcceptError> {
+        let key = client.host_key(session.peer_key, &session.binding);
+        let key = key.ok_or_else(|| AcceptError::Handshake(INVALID_DELEGATION.into()))?;
+        let peer = self.identify(key, &client.rotations)?.ok_or(AcceptError::Unknown(key))?;
+        match unauthorised_as(&peer, client, own, service, service.client_roles()) {
+            None => Ok(peer),
+            Some(roles) => Err(AcceptError::Role { name: peer.name, roles, service }),
+        }
+    }
+
+    /// See [`Trust::accept`].
+    pub(crate) fn accept(
+        &self,
+        socket: TcpStream,
+        service: Service,
+        timeout: Duration,
+    ) -> Result<Accepted, AcceptError> {
+        let deadline = Instant::now() + timeout;
+        let handshake_error = |error: io::Error| AcceptError::Handshake(failure_reason(&error));
+        socket.set_nodelay(true).map_err(handshake_error)?;
+        let timeouts = timeouts(&socket).map_err(handshake_error)?;
+        let key = self.session_key()?;
+        let protocols: &[&[u8]] = match self {
+            Self::Directory(_) => &[service.alpn(), JOIN_ALPN],
+            Self::Broker(_) => &[service.alpn()],
+        };
+        let mut tls = tls::server(&key, protocols).map_err(|error| AcceptError::Handshake(error.to_string()))?;
+        let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
+        let session = handshake.establish().map_err(handshake_error)?;
+        let server_hello = ServerHello { credentials: self.credentials(key.public(), &session.binding)? };
+        let client_hello: ClientHello =
+            handshake.send(&server_hello).and_then(|()| handshake.receive()).map_err(handshake_error)?;
+        if let (Self::Directory(trust), Some(join)) = (self, client_hello.join)
+            && handshake.tls.alpn_protocol() == Some(JOIN_ALPN)
+        {
+            return match trust.validate_and_redeem(session.peer_key, join)? {
+                Ok(peer) => {
+                    handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
+                    Ok(Accepted::Joined(peer))
+                }
+                Err(reason) => {
+                    handshake.send(&HandshakeResponse::Refused(reason.clone())).map_err(handshake_error)?;
+                    Err(AcceptError::Token(reason))
+                }
+            };
+        }
+        let peer = self.verify_client(service, session, &client_hello.credentials, server_hello.credentials.scope())?;
+        if handshake.tls.alpn_protocol() != Some(service.alpn()) {
+            let roles = roles(&peer);
+            return Err(AcceptError::Role { name: peer.name, roles, service });
+        }
+        handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
+        Stream::new(socket, tls, peer, timeouts).map(Accepted::Stream).map_err(handshake_error)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::delegation::Delegation;
+    use crate::key::{DerivedKey, HostKey};
 
     #[test]
     fn messages_match_their_golden_file() {
         let addresses = vec!["10.0.0.1:7878".into()];
         let join = JoinRequest { secret: [1; 32], name: "host1".into(), addresses, cluster: Some("c".into()) };
+        let host = HostKey::parse(&DerivedKey::new(b"secret", "test").pem).expect("parse the key");
+        let delegation = Delegation::sign(&host, PublicKey([2; 32]), &[3; 32], &Scope::Replica("db".into()));
         let messages = (
-            ServerHello { rotations: Vec::new() },
-            ClientHello { rotations: Vec::new(), join: Some(join) },
+            ServerHello { credentials: Credentials { rotations: Vec::new(), delegation: Some(delegation) } },
+            ClientHello { credentials: Credentials::default(), join: Some(join) },
             HandshakeResponse::Welcome,
             HandshakeResponse::Refused(TokenRejection::Expired { ago_s: 300 }),
             HandshakeResponse::Refused(TokenRejection::Other("full".into())),

@@ -10,6 +10,7 @@
 //! - [`Token`]: a single-use join token, valid for one hour by default.
 //! - [`Trust::connect`], [`Trust::accept`]: turn a TCP connection into an authenticated [`Stream`] for a
 //!   [`Service`].
+//! - [`Scope`]: what a confined process, which lacks the host's key, may do in its name.
 //! - [`Policy`]: decides from the address whether a connection uses TLS or plaintext.
 //! - [`HandshakeLimit`]: bounds the connections of a listener until their peers have authenticated.
 //!
@@ -22,6 +23,7 @@
 //! See docs/explanation/threat-model.md.
 #![forbid(unsafe_code)]
 
+mod delegation;
 mod file;
 #[doc(hidden)]
 pub mod handshake;
@@ -35,6 +37,7 @@ mod tls;
 mod token;
 mod trust;
 
+pub use delegation::Scope;
 pub use handshake::{AcceptError, Accepted, ConnectError, JoinError, Service, TokenRejection};
 pub use invite::{Invitation, IssuedToken};
 pub use key::{DerivedKey, KeyError, PublicKey};

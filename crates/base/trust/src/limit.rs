@@ -8,6 +8,7 @@
 //! Places are released on drop, so a panic or a failed thread spawn cannot leak one.
 
 use crate::HANDSHAKE_TIMEOUT;
+use crate::delegation::KeySource;
 use crate::trust::Trust;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -159,7 +160,7 @@ impl State {
         {
             self.known_at = Some(now);
             // The handshake reports a file that cannot be read.
-            if let Ok(known) = trust.known_peers() {
+            if let Ok(known) = KeySource::of(trust).and_then(|source| source.known_peers()) {
                 let addresses = known.peers().iter().flat_map(|peer| &peer.addresses);
                 let parsed = addresses.filter_map(|address| address.parse::<SocketAddr>().ok());
                 self.known = parsed.map(|address| address.ip().to_canonical()).collect();

@@ -13,7 +13,7 @@
 //! ```
 
 use crate::known::Peer;
-use crate::tls::peer_key;
+use crate::tls;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
@@ -28,8 +28,6 @@ use std::time::Duration;
 
 /// Maximum size of one socket read.
 const READ_BYTES: usize = 64 * 1024;
-/// Exporter label for channel binding (RFC 8446, section 7.5).
-const BINDING_LABEL: &[u8] = b"EXPORTER-pollux-binding";
 
 /// An authenticated stream to a known peer.
 pub struct Stream {
@@ -91,8 +89,7 @@ impl Stream {
         peer: Peer,
         timeouts: [Option<Duration>; 2],
     ) -> io::Result<Self> {
-        let binding = session.export_keying_material([0; 32], BINDING_LABEL, None).map_err(io::Error::other)?;
-        debug_assert_eq!(peer_key(&session), Some(peer.key));
+        let binding = tls::binding(&session)?;
         socket.set_read_timeout(timeouts[0])?;
         socket.set_write_timeout(timeouts[1])?;
         let incoming = Incoming { buffer: vec![0; READ_BYTES], start: 0, end: 0 };

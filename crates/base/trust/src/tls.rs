@@ -24,6 +24,9 @@ use std::net::{IpAddr, TcpStream};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+/// Exporter label for channel binding (RFC 8446, section 7.5).
+const BINDING_LABEL: &[u8] = b"EXPORTER-pollux-binding";
+
 /// Returns the crypto provider. AES-128 is preferred because it is fastest and strong enough.
 #[expect(
     deprecated,
@@ -151,6 +154,11 @@ pub(crate) fn server(key: &HostKey, alpn: &[&[u8]]) -> Result<Connection, Error>
 /// Returns the peer's authenticated key.
 pub(crate) fn peer_key(tls: &Connection) -> Option<PublicKey> {
     PublicKey::from_spki(tls.peer_certificates()?.first()?)
+}
+
+/// Returns a value that only the two ends of this session know. Fails before the end of the handshake.
+pub(crate) fn binding(tls: &Connection) -> io::Result<[u8; 32]> {
+    tls.export_keying_material([0; 32], BINDING_LABEL, None).map_err(io::Error::other)
 }
 
 /// A socket whose reads and writes share one deadline.

@@ -69,6 +69,9 @@ pub enum TrustError {
     /// The requested change is invalid.
     #[error(transparent)]
     Refused(#[from] KnownPeersError),
+    /// The broker, which reads the directory for a confined process, has failed.
+    #[error("{0}")]
+    Broker(io::Error),
 }
 
 impl Hint for TrustError {

@@ -9,12 +9,14 @@
 //! ```
 
 mod announcer;
+mod device_control;
 mod hook;
 mod netlink;
 mod switch;
 mod tap;
 mod uplink;
 
+pub use device_control::{DeviceGrant, serve_devices};
 pub use netlink::{Link, local_routes};
 pub use tap::TapConfig;
 pub use uplink::{Uplink, UplinkMode};
@@ -24,6 +26,7 @@ use crate::fence::Fence;
 use crate::poller::FdSet;
 use crate::queue::MAX_QUEUED_BYTES;
 use announcer::{Announcer, Reaction};
+use device_control::Operation;
 use pollux_replica::Event;
 use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
 use pollux_types::{Frames, Hint, SlotId};
@@ -204,7 +207,8 @@ impl NetPort {
             }
             NetTarget::Tap(config) => {
                 let address = addressing.lease().map(|lease| lease.address);
-                let monitor = tap::Monitor::open(config.clone(), address, nic.has_offloads, shared);
+                let monitor =
+                    tap::Monitor::open(DeviceGrant { config: config.clone(), address }, nic.has_offloads, shared);
                 let monitor = monitor.map_err(|source| NetError::Tap { name: config.name.clone(), source })?;
                 Some(thread.spawn(|| monitor.run()))
             }
@@ -245,7 +249,8 @@ impl NetPort {
             }
             *lock(&self.connection.offered) = None;
             let address = self.addressing.lease().map(|lease| lease.address);
-            tap::deactivate(config, address).map_err(|source| NetError::Tap { name: config.name.clone(), source })?;
+            let deactivated = DeviceGrant { config: config.clone(), address }.request(Operation::Deactivate);
+            deactivated.map_err(|source| NetError::Tap { name: config.name.clone(), source })?;
         }
         let events = self.connection.events.clone();
         let mut port = Self::open(&self.target, self.addressing.clone(), self.nic, events, self.fds.clone())?;

@@ -4,11 +4,12 @@
 //! input of this process, and is not locked by another process.
 
 use crate::lock::lock_with_retry;
+use pollux_fs::broker::files::open_output;
 use pollux_types::Hint;
 use rustix::fs::FlockOperation;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Number of leading bytes that are examined to identify an existing file.
@@ -176,11 +177,10 @@ pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
         Ok(metadata) if metadata.file_type().is_block_device() => return Err(wrong_type("a block device")),
         Ok(metadata) if metadata.file_type().is_socket() => return Err(wrong_type("a socket")),
         // A pipe or terminal has no content to destroy.
-        Ok(metadata) if !metadata.is_file() => return OpenOptions::new().write(true).open(path).map_err(io_error),
+        Ok(metadata) if !metadata.is_file() => return open_output(path).map_err(io_error),
         _ => {}
     }
-    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-    let file = opened.map_err(io_error)?;
+    let file = open_output(path).map_err(io_error)?;
     if !file.metadata().map_err(io_error)?.is_file() {
         return Err(wrong_type("not a regular file"));
     }

@@ -77,7 +77,7 @@ impl PortClient {
         let deadline = Instant::now() + timeout;
         let stream = loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match UnixStream::connect(socket) {
+            match pollux_fs::socket::connect_within(socket, remaining) {
                 Ok(stream) => break stream,
                 Err(source) if remaining <= RETRY_INTERVAL || source.kind() == io::ErrorKind::PermissionDenied => {
                     return Err(PortError::Connect { socket: socket.into(), source });

@@ -56,4 +56,7 @@ pub use gateway::static_lease::StaticLease;
 pub use gateway::translation::Translation;
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};
 pub use switch::{BoundAddresses, StopHandle, Switch, SwitchError, run};
-pub use wire::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, WireError};
+pub use wire::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, WireError, owner_preamble};
+
+/// The file that names the host's name servers.
+pub const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -58,6 +58,8 @@ pub(crate) struct Port {
     token: Token,
     counters: Arc<PortCounters>,
     input: FrameBuffer,
+    /// The only workload for which the port may register.
+    owner: Option<Vec<u8>>,
     hello_received: bool,
     /// Set on links between switches. Otherwise the hello is a reply, which tells the peer that it now receives frames.
     pub(crate) sends_hello_first: bool,
@@ -89,6 +91,7 @@ impl Port {
             token,
             counters,
             input: FrameBuffer::new(READ_BYTES),
+            owner: None,
             hello_received: false,
             sends_hello_first: false,
             hello_deadline: now + HELLO_TIMEOUT,
@@ -170,6 +173,10 @@ impl Port {
             self.input.commit_read(n);
             self.last_received = now;
             if !self.hello_received {
+                if self.owner.is_none() && self.input.has_owner_preamble() {
+                    let Some(owner) = self.input.take_owner() else { return Ok(()) };
+                    self.owner = Some(owner);
+                }
                 let Some(hello) = self.input.take() else { return Ok(()) };
                 // A peer with another version needs the reply for its error message.
                 wire::check_hello(hello)
@@ -180,6 +187,11 @@ impl Port {
                 if let PortMessage::Frame(frame) = &message {
                     increment(&self.counters.frames_in, 1);
                     increment(&self.counters.bytes_in, frame.len() as u64);
+                }
+                if let PortMessage::Registration(registration) = &message
+                    && self.owner.as_ref().is_some_and(|owner| *owner != registration.workload)
+                {
+                    return Err(WireError::OtherWorkload.into());
                 }
                 deliver(message);
             }

@@ -5,7 +5,6 @@
 use rustix::net::sockopt;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -91,7 +90,8 @@ pub(crate) struct Listener {
 impl Listener {
     /// Binds a non-blocking listener, replacing a stale socket file.
     pub(crate) fn bind(path: &Path) -> io::Result<Self> {
-        let listener = bind_unix(path)?;
+        // A client can impersonate any guest.
+        let listener = pollux_fs::socket::bind_private(path)?;
         listener.set_nonblocking(true)?;
         Ok(Self { listener, path: path.into() })
     }
@@ -113,28 +113,8 @@ impl AsFd for Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         // A file that remains is replaced by the next listener.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = pollux_fs::socket::unbind(&self.path);
     }
-}
-
-/// Binds a Unix socket with mode 0600, because any client can impersonate any guest.
-fn bind_unix(path: &Path) -> io::Result<UnixListener> {
-    let listener = match UnixListener::bind(path) {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            // A stale socket refuses connections. So does a file of another type, so check the type too.
-            let is_socket = std::fs::symlink_metadata(path)?.file_type().is_socket();
-            match UnixStream::connect(path) {
-                Err(connect_error) if is_socket && connect_error.kind() == io::ErrorKind::ConnectionRefused => {
-                    std::fs::remove_file(path)?;
-                    UnixListener::bind(path)?
-                }
-                _ => return Err(error),
-            }
-        }
-        other => other?,
-    };
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
 }
 
 #[cfg(test)]

@@ -9,6 +9,9 @@
 //!   frame and whenever its generation (failover number) changes. Between a cluster's gateways, both sides send them
 //!   (see `mesh`).
 //!
+//! A replica's broker sends an [`owner_preamble`] before it hands the connection to the replica. The port then accepts only
+//! the registrations of that workload.
+//!
 //! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the framing is lost.
 
 use crate::config::MacAddr;
@@ -23,6 +26,8 @@ pub(crate) const MIN_FRAME_BYTES: usize = 14;
 pub(crate) const PREFIX_BYTES: usize = 4;
 /// The first bytes from each side: magic, version (u16 LE) and two reserved zero bytes.
 pub(crate) const HELLO: [u8; 8] = *b"PLXP\x05\x00\x00\x00";
+const OWNER_MAGIC: [u8; 4] = *b"PLXO";
+const OWNER_BYTES: usize = OWNER_MAGIC.len() + MAX_WORKLOAD_NAME_BYTES;
 /// The protocol version in [`HELLO`].
 const VERSION: u16 = 5;
 /// Set in a length prefix that introduces a MAC registration.
@@ -37,6 +42,14 @@ pub(crate) const HEARTBEAT: [u8; PREFIX_BYTES] = [0; PREFIX_BYTES];
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without input after which the peer is considered dead.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the bytes that limit a port to `workload`: `PLXO` and the name, padded with zeros to 255 bytes.
+#[must_use]
+pub fn owner_preamble(workload: &str) -> Vec<u8> {
+    let mut bytes = [&OWNER_MAGIC, workload.as_bytes()].concat();
+    bytes.resize(OWNER_BYTES, 0);
+    bytes
+}
 
 /// A request by a workload's process to bind a MAC address to its port. The guest cannot send one.
 ///
@@ -107,6 +120,9 @@ pub enum WireError {
     /// A length prefix is out of range.
     #[error("invalid frame length {0}: must be {MIN_FRAME_BYTES} to {MAX_FRAME_BYTES}")]
     Length(u32),
+    /// A port with an [`owner_preamble`] has registered for another workload.
+    #[error("the replica has registered in the name of another workload")]
+    OtherWorkload,
 }
 
 impl Hint for WireError {
@@ -166,6 +182,17 @@ impl FrameBuffer {
     /// Records that `n` bytes were read into [`FrameBuffer::spare_capacity`].
     pub(crate) fn commit_read(&mut self, n: usize) {
         self.end = (self.end + n).min(self.bytes.len());
+    }
+
+    /// Returns whether the next bytes start an [`owner_preamble`].
+    pub(crate) fn has_owner_preamble(&self) -> bool {
+        self.bytes[self.start..self.end].starts_with(&OWNER_MAGIC)
+    }
+
+    /// Consumes that preamble and returns its name, if all of it is available.
+    pub(crate) fn take_owner(&mut self) -> Option<Vec<u8>> {
+        let preamble: [u8; OWNER_BYTES] = self.take()?;
+        Some(preamble[OWNER_MAGIC.len()..].iter().copied().take_while(|byte| *byte != 0).collect())
     }
 
     /// Consumes `N` raw bytes (the hello), if available.

@@ -151,6 +151,21 @@ fn protocol_violation_closes_only_that_port() {
 }
 
 #[test]
+fn port_with_an_owner_cannot_register_for_another_workload() {
+    let switch = start_switch(|_| {});
+    for (workload, is_closed) in [(b"web", false), (b"dns", true)] {
+        let mut stream = UnixStream::connect(&switch.bound.listen).unwrap();
+        stream.write_all(&[&pollux_switch::owner_preamble("web")[..], b"PLXP\x05\0\0\0"].concat()).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.read_exact(&mut [0; 8]).unwrap();
+        let registration = [&0x8000_001a_u32.to_le_bytes()[..], &[1; 16], &MAC_A, &[0], workload].concat();
+        stream.write_all(&registration).unwrap();
+        // An open port gets a heartbeat.
+        assert_eq!(stream.read(&mut [0; 4]).unwrap() == 0, is_closed);
+    }
+}
+
+#[test]
 fn client_reports_invalid_frames_and_closed_switch() {
     let switch = start_switch(|_| {});
     let (mut sender, mut receiver) = switch.connect().split();

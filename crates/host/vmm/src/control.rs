@@ -600,9 +600,7 @@ mod tests {
     fn unprotect_fails_while_arbiter_is_unreachable() {
         let (control, inbox) = control(Role::Primary);
         let directory = tempfile::tempdir().unwrap();
-        let store = pollux_store::StoreUrl::Directory(directory.path().into());
-        store.init(&Default::default()).unwrap();
-        let store = pollux_store::ClusterStore::open(&store, &Default::default(), None).unwrap();
+        let store = crate::election::store::ReplicaStore::for_test(directory.path(), "vm");
         let election = ElectionState::find(store, "vm", "a".into()).unwrap();
         let probe =
             StoreProbe::spawn(election.arbiter.clone(), election.claimant(), || (Role::Starting, Generation(0)));

@@ -3,6 +3,7 @@
 //! The file outlives the daemon, so the restrictions need neither the daemon nor the store.
 
 use pollux_api::spec::{self, Port, Protocol};
+use pollux_fs::FileVersion;
 use pollux_switch::{ClusterAddresses, EgressRule, IpNetwork, Proto, SharedAddresses, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ impl AddressFile {
     ///
     /// Fails if the file exists and cannot be read or parsed.
     pub fn read(host_dir: &Path) -> io::Result<Self> {
-        match std::fs::read(Self::path(host_dir)) {
+        match pollux_fs::broker::files::read(&Self::path(host_dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             bytes => Ok(serde_json::from_slice(&bytes?)?),
         }
@@ -93,6 +94,8 @@ impl AddressSource {
     /// Fails if the address file is invalid or unreadable, except for lack of permission, if the interfaces cannot be
     /// listed, or if the thread cannot be started. A failed update keeps the old addresses.
     pub fn watch(self) -> io::Result<SharedAddresses> {
+        let path = AddressFile::path(&self.host_dir);
+        let mut version = FileVersion::of(&path).ok();
         let mut file = match AddressFile::read(&self.host_dir) {
             // A user who is not the daemon's runs a workload in the foreground.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => AddressFile::default(),
@@ -104,8 +107,14 @@ impl AddressSource {
         std::thread::Builder::new().name("addresses".into()).spawn(move || {
             while shared.is_shared() {
                 std::thread::sleep(RELOAD_INTERVAL);
-                // After an error, the last addresses stay restricted.
-                file = AddressFile::read(&self.host_dir).unwrap_or(file);
+                let current = FileVersion::of(&path).ok();
+                // Reading wakes the broker. After an error, the last addresses stay restricted.
+                if current != version
+                    && let Ok(content) = AddressFile::read(&self.host_dir)
+                {
+                    file = content;
+                    version = current;
+                }
                 if let Ok(current) = self.load(file.clone()) {
                     shared.set(current);
                 }

@@ -4,3 +4,4 @@ pub(crate) mod arbiter;
 pub(crate) mod claim;
 mod grace;
 pub(crate) mod probe;
+pub(crate) mod store;

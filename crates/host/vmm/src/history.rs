@@ -23,6 +23,7 @@ mod retention;
 pub(crate) mod schedule;
 pub mod snapshot;
 pub mod space;
+pub(crate) mod writer_launcher;
 mod writer_process;
 
 use crate::host_io::SystemIo;
@@ -35,13 +36,14 @@ use pollux_io::clock;
 use pollux_machine::CowSnapshot;
 use pollux_replica::{HostTime, Replicator};
 use pollux_types::{Icount, Lsn, Record, RecordBody};
-use recording_file::{Progress, RecordingJob, Report};
+use recording_file::{Progress, Report};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
-use writer_process::{Job, read_line};
+use writer_launcher::Job;
+use writer_process::read_line;
 
 /// Time spent on a snapshot per iteration of the replication loop.
 const TIME_BUDGET: Duration = Duration::from_micros(50);
@@ -117,9 +119,9 @@ enum Stage {
 impl HistoryWriter {
     /// Returns `None` if `spec` has no history. It does not access the directory.
     pub(crate) fn new(spec: &Spec) -> Option<Self> {
-        let History { dir, keep, interval, .. } = spec.history.as_ref()?;
+        let History { interval, .. } = spec.history.as_ref()?;
         Some(Self {
-            storage: HistoryDir { directory: dir.clone(), workload: spec.name.clone(), keep_bytes: keep.0 },
+            storage: HistoryDir::of(spec)?,
             started_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             interval: interval.0,
             due_at: HostTime(0),
@@ -287,12 +289,10 @@ impl HistoryWriter {
         let icount = replicator.machine().icount();
         let run = replicator.machine().boot_time_ns().unwrap_or(0);
         let name = format!("{}.{}-{run:x}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
-        let path = self.storage.directory.join(&name);
-        let job = RecordingJob { storage: self.storage.clone(), path };
         let progress = Progress::new();
         self.next_progress = Some(progress.clone());
         let status = io.status.clone();
-        match Recorder::spawn_nonblocking(move |inbox| recording_file::forward(job, inbox, &progress, &status)) {
+        match Recorder::spawn_nonblocking(move |inbox| recording_file::forward(name, inbox, &progress, &status)) {
             Ok(recorder) => {
                 replicator.machine().begin_snapshot();
                 io.recorders.next = Some(recorder);
@@ -407,6 +407,12 @@ pub fn recordings(directory: &Path, vm: &str) -> Vec<String> {
 }
 
 impl HistoryDir {
+    /// Returns `None` if `spec` has no history.
+    fn of(spec: &Spec) -> Option<Self> {
+        let History { dir, keep, .. } = spec.history.as_ref()?;
+        Some(Self { directory: dir.clone(), workload: spec.name.clone(), keep_bytes: keep.0 })
+    }
+
     /// Returns the names and sizes of this workload's recordings, oldest first.
     fn list(&self) -> Vec<(String, u64)> {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
@@ -442,14 +448,8 @@ impl HistoryDir {
 pub fn run_writer_process() -> io::Result<()> {
     let mut input = io::stdin().lock();
     match read_line(&mut input)? {
-        Some(Job::Recording) => {
-            let Some(job) = read_line(&mut input)? else { return Ok(()) };
-            recording_file::serve(&job, &mut input, &mut io::stdout());
-        }
-        Some(Job::Schedule) => {
-            let Some(schedule) = read_line(&mut input)? else { return Ok(()) };
-            schedule::serve(schedule, &mut input, &mut io::stdout())?;
-        }
+        Some(Job::Recording(job)) => recording_file::serve(&job, &mut input, &mut io::stdout()),
+        Some(Job::Schedule(schedule)) => schedule::serve(schedule, &mut input, &mut io::stdout())?,
         None => {}
     }
     Ok(())

@@ -21,6 +21,7 @@ mod tests;
 
 use crate::election::arbiter::Claimant;
 use crate::election::probe::StoreProbe;
+use crate::election::store::ReplicaStore;
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
 use compression::Compressor;
@@ -47,7 +48,6 @@ use pollux_storage::resync::WriteTracker;
 use pollux_storage::resync::checksum::MAX_CHECKSUMS;
 use pollux_storage::scrub::Scrubber;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
-use pollux_store::ClusterStore;
 use recorder::{Recorder, Recorders};
 
 use pollux_types::{
@@ -291,7 +291,7 @@ impl SystemIo {
     }
 
     /// Starts the threads that claim generations at `arbiter` as `claimant`, and that check that they could.
-    pub(crate) fn set_arbiter(&mut self, arbiter: ClusterStore, claimant: Claimant) -> std::io::Result<()> {
+    pub(crate) fn set_arbiter(&mut self, arbiter: ReplicaStore, claimant: Claimant) -> std::io::Result<()> {
         let status = self.status.clone();
         let state = move || {
             let status = status.lock();

@@ -3,7 +3,7 @@
 use pollux_api::LabelId;
 use pollux_io::clock;
 use pollux_io::net::TapConfig;
-use pollux_store::{ClusterStore, StoreError, StoreUrl};
+use pollux_store::StoreUrl;
 use pollux_trust::Policy;
 use pollux_types::CpuFeatures;
 use std::path::PathBuf;
@@ -32,6 +32,8 @@ pub struct HostSettings {
     pub floating: Option<TapConfig>,
     /// The CPU features that all eligible hosts of the cluster have.
     pub common_cpu: Option<CpuFeatures>,
+    /// A directory of boot files that is removed when the replica has exited.
+    pub temporary_dir: Option<PathBuf>,
 }
 
 impl HostSettings {
@@ -49,12 +51,13 @@ impl HostSettings {
             gateway_socket: None,
             floating: None,
             common_cpu: None,
+            temporary_dir: None,
         }
     }
 
-    /// Opens the store, if there is one. It may have moved since the daemon has named it.
-    pub(crate) fn open_store(&self) -> Result<Option<ClusterStore>, StoreError> {
-        self.store.as_ref().map(|url| ClusterStore::open(url, &self.policy, self.host_dir.as_deref())).transpose()
+    /// The socket of the switch that publishes the ports of a replica without a daemon.
+    pub(crate) fn switch_socket(&self) -> PathBuf {
+        self.socket.with_extension("ports")
     }
 
     /// Returns a name for primary elections that no other process on any host has: `ID-PID-NANOSECONDS`.

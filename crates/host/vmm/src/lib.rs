@@ -1,11 +1,13 @@
 //! The life cycle of a replica (a workload's primary or backup process), as a library: startup, connecting to the peer,
 //! role changes, adding a new backup, snapshots, recorded history, exec and shutdown.
 //!
-//! [`Replica::run`] is the entry point. Each module imports only modules that follow it in this list:
+//! [`Replica`] is the entry point. Each module imports only modules that follow it in this list:
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `replica` | starts a primary or a backup, and runs its main loop |
+//! | [`confinement`] | derives the sandbox of a replica or of the gateway |
+//! | [`broker`] | does for such a process what its sandbox forbids |
 //! | [`history`] | records a workload, and copies or restores it from outside its process |
 //! | [`control`] | serves the replica's API, and stops the guest |
 //! | [`inspect`] | lets observers read the guest |
@@ -17,6 +19,8 @@
 //!
 //! The remaining modules are shared by these. `unsafe` is confined to `sys`.
 
+pub mod broker;
+pub mod confinement;
 pub mod control;
 pub mod egress;
 mod election;
@@ -35,7 +39,6 @@ mod orbit;
 pub mod publish;
 mod replica;
 mod runner_upgrade;
-pub mod sandbox;
 mod settings;
 mod status;
 mod sys;

@@ -21,6 +21,8 @@ mod run_loop;
 mod stall_monitor;
 mod volume_growth;
 
+use crate::broker::Broker;
+use crate::confinement::{self, RoleFiles};
 use crate::exit::ReplicaExit;
 use crate::host_settings::HostSettings;
 use crate::machine;
@@ -53,18 +55,29 @@ pub enum StartAs {
 }
 
 /// A replica of a workload, on any kind of machine.
-#[derive(Clone, Copy, Debug)]
-pub struct Replica;
+#[derive(Debug)]
+pub struct Replica {
+    spec: Spec,
+    role: StartAs,
+    host: HostSettings,
+    broker: Broker,
+}
+
+impl StartAs {
+    fn files(&self) -> RoleFiles<'_> {
+        match self {
+            Self::Primary { listen, .. } => RoleFiles { listen: listen.as_deref(), recording: None },
+            Self::Backup { listen } => RoleFiles { listen: Some(listen), recording: None },
+            Self::Recorder { file, .. } => RoleFiles { listen: None, recording: Some(file) },
+        }
+    }
+}
 
 impl Replica {
-    /// Runs a replica until the workload exits, the replica is stopped, or another replica has become the primary.
+    /// Makes this process a replica, and [confines](confinement) it irreversibly. It must have one thread.
     ///
-    /// The call serves the API on `host.socket` and handles SIGINT, SIGTERM and SIGHUP, and its threads live until the
-    /// process exits: call it once per process.
-    ///
-    /// Fails if `spec` is invalid, if the replica cannot start or join its primary, or if a recording cannot be
-    /// finished. Any other end of a running replica is reported in the [`ReplicaExit`].
-    pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<ReplicaExit> {
+    /// Fails if `spec` is invalid, if this host cannot run its machine, or if the process cannot be confined.
+    pub fn confine(spec: Spec, role: StartAs, host: HostSettings) -> Result<Self> {
         spec.validate().map_err(pollux_api::Error::from)?;
         if matches!(role, StartAs::Recorder { .. }) {
             machine::require_determinism(&spec.machine, "record the workload")?;
@@ -72,7 +85,21 @@ impl Replica {
         if let Some(state_dir) = &host.state_dir {
             crate::exit::record_aborts_in(state_dir.clone());
         }
-        machine::factory(&spec).prepare_process(&spec, &host)?;
+        machine::factory(&spec).prepare_process(&spec)?;
+        let broker = confinement::confine_replica(&spec, &host, role.files())?;
+        Ok(Self { spec, role, host, broker })
+    }
+
+    /// Runs the replica until the workload exits, the replica is stopped, or another replica has become the primary.
+    ///
+    /// The call serves the API on `host.socket` and handles SIGINT, SIGTERM and SIGHUP, and its threads live until the
+    /// process exits.
+    ///
+    /// Fails if the replica cannot start or join its primary, or if a recording cannot be finished. Any other end of a
+    /// running replica is reported in the [`ReplicaExit`].
+    pub fn run(self) -> Result<ReplicaExit> {
+        // The broker is dropped last, because it removes the sockets.
+        let Self { broker: _broker, spec, role, host } = self;
         let mut context = ReplicaContext::new(spec, host)?;
         let (mut replicator, mut claim) = match &role {
             StartAs::Primary { await_backup, listen } => {

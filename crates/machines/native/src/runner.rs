@@ -13,7 +13,7 @@ use crate::image::Image;
 use pollux_types::Hint;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
-use std::fs::{DirBuilder, File};
+use std::fs::DirBuilder;
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ pub(crate) const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unalign
 /// The name of the file in memory from which workers map their runner.
 pub const MEMFD_NAME: &str = "pollux-runner";
 /// The environment variable that names a file to use instead of the embedded runner.
-const RUNNER_VARIABLE: &str = "POLLUX_RUNNER";
+pub const RUNNER_VARIABLE: &str = "POLLUX_RUNNER";
 
 /// The SHA-256 digest of a runner's file. It is displayed in hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -137,7 +137,7 @@ impl Runner {
 
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_RUNNER_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
+    pollux_fs::broker::files::open(path)?.take(MAX_RUNNER_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
 }
 
 /// The runners that this process may execute.

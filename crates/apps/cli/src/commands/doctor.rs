@@ -55,7 +55,10 @@ pub fn run(args: &DoctorArgs, global: &GlobalArgs) -> Result<u8> {
     let is_in_cluster = global.remote.is_some() || global.find_config()?.is_some();
     match is_in_cluster.then(|| global.client().daemon().checks()) {
         None => checks.push(passed("cluster", "this host is in no cluster")),
-        Some(Ok(cluster)) => checks.extend(cluster),
+        Some(Ok(mut cluster)) => {
+            cluster.retain(|check| check.name != "confinement" || !checks.contains(check));
+            checks.extend(cluster);
+        }
         Some(Err(error)) => checks.push(Check {
             name: "daemon".into(),
             result: CheckResult::Error,

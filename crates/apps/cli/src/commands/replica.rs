@@ -3,7 +3,7 @@
 use crate::commands::runner;
 use crate::errors;
 use anyhow::{Context, Result};
-use pollux_api::{Error, ErrorCode, ExitRecord, FloatingDevice, Launch, LaunchHost, LaunchRole};
+use pollux_api::{Error, ErrorCode, ExitRecord, FloatingDevice, Launch, LaunchHost, LaunchRole, Spec};
 use pollux_io::net::TapConfig;
 use pollux_native::runner::RunnerStore;
 use pollux_trust::Policy;
@@ -15,8 +15,8 @@ use std::path::Path;
 
 /// Runs the replica that the [`Launch`] in `file` describes. Records a failure in the workload's directory.
 /// `cgroup` is the directory of a control group to join first.
-pub fn run(file: &Path, cgroup: Option<&Path>) -> Result<u8> {
-    let launch = Launch::read(file)?;
+pub fn run(file: &Path, sha256: Option<&str>, cgroup: Option<&Path>) -> Result<u8> {
+    let launch = Launch::read(file, sha256)?;
     let state_dir = launch.host.state_dir.clone();
     let result =
         catch_unwind(AssertUnwindSafe(|| run_launch(launch, cgroup))).unwrap_or_else(|panic| Err(panic_error(&*panic)));
@@ -49,7 +49,14 @@ fn run_launch(launch: Launch, cgroup: Option<&Path>) -> Result<ReplicaExit> {
         LaunchRole::Primary { await_backup, listen } => StartAs::Primary { await_backup, listen },
         LaunchRole::Backup { listen } => StartAs::Backup { listen },
     };
-    Replica::run(launch.spec, role, host_settings(launch.host)?)
+    confine_and_run(launch.spec, role, host_settings(launch.host)?)
+}
+
+/// Makes this process a replica, and runs it.
+pub fn confine_and_run(spec: Spec, role: StartAs, host: HostSettings) -> Result<ReplicaExit> {
+    let replica = Replica::confine(spec, role, host)?;
+    crate::logs::start_queue();
+    replica.run()
 }
 
 fn host_settings(host: LaunchHost) -> Result<HostSettings> {
@@ -63,6 +70,7 @@ fn host_settings(host: LaunchHost) -> Result<HostSettings> {
         allow_stale: host.allow_stale_disks,
         gateway_socket: host.gateway_socket,
         common_cpu: host.common_cpu,
+        temporary_dir: None,
         floating: host.floating.map(tap_config).transpose()?,
     })
 }

@@ -10,7 +10,8 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{Error, ErrorCode, LabelId, Spec, paths};
 use pollux_trust::Policy;
-use pollux_vmm::{HostSettings, Replica, StartAs};
+use pollux_vmm::exit::ReplicaExit;
+use pollux_vmm::{HostSettings, StartAs};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -93,12 +94,16 @@ pub struct RecordArgs {
 }
 
 impl LocalArgs {
-    fn into_host_settings(self, spec: &Spec) -> Result<HostSettings> {
+    /// Runs the workload in this process.
+    fn run(self, mut spec: Spec, role: StartAs) -> Result<ReplicaExit> {
         let socket = paths::socket(&paths::create_run_dir()?, &spec.name);
-        Ok(HostSettings {
+        let archives = host_files::pack(&mut spec, Packing::default())?;
+        let host = HostSettings {
             allow_stale: self.allow_stale_disk,
+            temporary_dir: archives.as_ref().map(|directory| directory.path().into()),
             ..HostSettings::standalone(socket, Policy::from_environment())
-        })
+        };
+        super::replica::confine_and_run(spec, role, host)
     }
 }
 
@@ -115,13 +120,11 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         }
         return create_and_start(spec, false, global).map(|()| 0);
     }
-    let mut spec = args.spec.load(Target::Foreground)?;
+    let spec = args.spec.load(Target::Foreground)?;
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
-    let host = args.local.into_host_settings(&spec)?;
-    let _archives = host_files::pack(&mut spec, Packing::default())?;
     let is_host_program = is_host_program(&spec);
-    let exit = Replica::run(spec, StartAs::Primary { await_backup: false, listen: None }, host)?;
+    let exit = args.local.run(spec, StartAs::Primary { await_backup: false, listen: None })?;
     let has_program_failed = exit.failure.is_none() && PROGRAM_FAILURES.contains(&exit.status);
     if is_host_program && has_program_failed && !global.json {
         eprintln!("{}", errors::hint_line(HOST_PROGRAM_HINT));
@@ -175,8 +178,6 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {
-    let mut spec = args.spec.load(Target::Foreground)?;
-    let host = args.local.into_host_settings(&spec)?;
-    let _archives = host_files::pack(&mut spec, Packing::default())?;
-    Ok(Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)?.status)
+    let spec = args.spec.load(Target::Foreground)?;
+    Ok(args.local.run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps })?.status)
 }

@@ -92,8 +92,11 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
             daemon::serve(global)
         }
         ServeCommand::Gateway => {
-            pollux_daemon::network::run_gateway(&global.require_config()?, global.host_state_dir())
-                .context("cannot run the gateway")
+            let config = global.require_config()?;
+            let dir = global.host_state_dir();
+            let _broker = pollux_daemon::network::confine_gateway(&dir).context("cannot run the gateway")?;
+            crate::logs::start_queue();
+            pollux_daemon::network::run_gateway(&config, dir).context("cannot run the gateway")
         }
         ServeCommand::Pod { args } => pollux_agent::run(args, global.host_state_dir()),
         ServeCommand::InitPod => pollux_agent::init_pod(),

@@ -53,6 +53,7 @@ fn workers_of(replica: u32) -> Vec<u32> {
         let children = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
         workers.extend(children.split_whitespace().map(|pid| pid.parse::<u32>().unwrap()));
     }
+    workers.retain(|pid| status_field(&pid.to_string(), "Name:").is_none_or(|name| name != "pollux-broker"));
     workers
 }
 

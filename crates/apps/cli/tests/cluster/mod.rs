@@ -6,12 +6,14 @@
 //! `growth` the way from Podman to three hosts, `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
 //! `connections` which connection survives what,
 //! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
-//! `hostile_admin` what a specification can make a command do,
+//! `hostile_admin` what a specification can make a command do, `confinement` what a compromised process can do,
 //! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
 //! `wrong_stores` data that is wrong instead of missing.
 
 #[cfg(target_arch = "x86_64")]
 mod changes;
+#[cfg(target_arch = "x86_64")]
+mod confinement;
 #[cfg(target_arch = "x86_64")]
 mod connections;
 #[cfg(target_arch = "x86_64")]

@@ -6,6 +6,7 @@
 //!                where that store is, if it has moved
 //!  store/        the built-in store
 //!  record.key    the key with which specifications are encrypted in the store
+//!  state.key     the key that authenticates the daemon's records in vms/, where a replica can write
 //!  store.json    what this host has last written to the store
 //!  probe         the block that the disk probe overwrites
 //!  api.json      where and how the HTTP API is served on TCP
@@ -215,6 +216,11 @@ impl HostDir {
         Ok(Some(serde_json::from_slice(&bytes)?))
     }
 
+    /// Returns whether the configuration is gone. It needs no permission to read it.
+    pub(crate) fn has_left_cluster(&self) -> bool {
+        self.0.join("host.json").try_exists().is_ok_and(|exists| !exists)
+    }
+
     /// Replaces the configuration, or removes it.
     ///
     /// Fails if a path in `config` is not UTF-8, or if the file cannot be written or removed. Removing a configuration
@@ -236,9 +242,7 @@ impl HostDir {
     /// Fails if `record.key` cannot be read, and with `InvalidData` if it has the wrong length.
     pub fn record_key(&self) -> io::Result<RecordKey> {
         let path = self.0.join("record.key");
-        let key =
-            std::fs::read(&path).and_then(|bytes| bytes.try_into().map_err(|_| io::ErrorKind::InvalidData.into()));
-        key.map(RecordKey).map_err(|error| {
+        RecordKey::read(&path).map_err(|error| {
             let hint = "copy the file from another host of the cluster";
             let cause = Error::from_chain(&error).context(format!("cannot read {}", path.display()));
             io::Error::new(error.kind(), cause.hint(hint))
@@ -250,6 +254,10 @@ impl HostDir {
     /// Fails as [`pollux_fs::replace`] does.
     pub fn set_record_key(&self, key: RecordKey) -> io::Result<()> {
         pollux_fs::replace(&self.0.join("record.key"), 0o600, &key.0)
+    }
+
+    pub(crate) fn state_key_path(&self) -> PathBuf {
+        self.0.join("state.key")
     }
 
     /// The space of the directory's file system.

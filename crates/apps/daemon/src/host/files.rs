@@ -7,6 +7,7 @@ use crate::host::cleanup::warn_unless_missing;
 use crate::host::config::HostDir;
 use crate::host::process::{ReplicaProcess, run_log_name};
 use crate::host::remote;
+use crate::store::record_key::RecordKey;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::{Error, Request, Response};
 use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
@@ -24,7 +25,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// The host's own copy of the workload's record, from which a restored store is repaired.
+/// The host's own copy of the workload's record, from which a restored store is repaired. A replica can write to the
+/// directory, so the file has a second line: a tag under the host's `state.key`.
 const RECORD_FILE: &str = "record.json";
 /// Exists while the disks may have a generation that a restored store does not know.
 const RESTORE_MARKER: &str = "predates-restore";
@@ -82,7 +84,21 @@ impl WorkloadRecord {
 impl ReplicaProcess {
     /// The host's own copy of the record that the directory belongs to.
     pub(crate) fn saved_record(&self) -> Option<WorkloadRecord> {
-        self.read_json(RECORD_FILE)
+        let bytes = fs::read(self.directory().join(RECORD_FILE)).ok()?;
+        let mut lines = bytes.split(|byte| *byte == b'\n');
+        let json = lines.next()?;
+        let tag = lines.next()?;
+        if !RecordKey::read(&self.key_file).ok()?.verify(&self.name().0, json, tag) {
+            return None;
+        }
+        serde_json::from_slice(json).ok()
+    }
+
+    /// Writes the copy of the record to `directory`, which is this workload's or will become it.
+    fn write_record(&self, directory: &Path, record: &WorkloadRecord) -> io::Result<()> {
+        let json = serde_json::to_string(record)?;
+        let tag = RecordKey::read(&self.key_file)?.sign(&self.name().0, json.as_bytes());
+        pollux_fs::replace(&directory.join(RECORD_FILE), 0o600, format!("{json}\n{tag}\n").as_bytes())
     }
 
     /// Whether the directory belongs to the record with this `id`.
@@ -93,7 +109,7 @@ impl ReplicaProcess {
     /// Replaces the host's copy of the record, and removes the boot files that only the old one names.
     pub(crate) fn save_record(&self, record: &WorkloadRecord) -> io::Result<()> {
         let old = self.saved_record().unwrap_or_default();
-        self.write_json(RECORD_FILE, record)?;
+        self.write_record(self.directory(), record)?;
         let used = record.all_digests();
         let unused =
             old.all_digests().into_keys().filter(|file| !used.contains_key(file) && !record.files.contains_key(*file));
@@ -360,7 +376,10 @@ impl WorkloadDirectories {
         }
         let empty = self.dir.create_staging_dir()?;
         let staged = staged.unwrap_or(empty.path());
-        pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
+        if !process.key_file.try_exists()? {
+            pollux_fs::replace(&process.key_file, 0o600, &RecordKey::generate()?.0)?;
+        }
+        process.write_record(staged, record)?;
         if process.directory().exists() {
             let copy = process.saved_record().and_then(|old| process.describe_old_copy(&old)).unwrap_or_default();
             process.write_json(COPY_FILE, &copy)?;
@@ -498,6 +517,27 @@ mod tests {
             }
         });
         assert!((0..8).all(|index| replica.directory().join(index.to_string()).exists()));
+    }
+
+    #[test]
+    fn replica_cannot_forge_the_copy_of_a_record() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = HostDir(temporary.path().into());
+        dir.create().unwrap();
+        let locks = crate::host::locks::HostLocks::new(&dir);
+        let [web, db] = ["web", "db"].map(|name| {
+            let mut record = WorkloadRecord { id: 7, ..WorkloadRecord::default() };
+            record.state.name = WorkloadName(name.into());
+            locks.directories().prepare(&record, None).unwrap();
+            dir.replica(&record.state.name)
+        });
+        assert!(web.belongs_to(7));
+        let [own, other] =
+            [&web, &db].map(|replica| fs::read_to_string(replica.directory().join(RECORD_FILE)).unwrap());
+        for forged in [own.replace("web", "db"), own.lines().next().unwrap().into(), other] {
+            fs::write(web.directory().join(RECORD_FILE), forged).unwrap();
+            assert!(web.saved_record().is_none());
+        }
     }
 
     #[test]

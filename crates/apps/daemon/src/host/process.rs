@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -61,13 +61,20 @@ pub(crate) struct ReplicaProcess {
     name: WorkloadName,
     directory: PathBuf,
     socket: PathBuf,
+    /// The file with the key that authenticates the copy of the record.
+    pub(super) key_file: PathBuf,
 }
 
 impl HostDir {
     /// Returns the directory and the process of workload `name` on this host. Neither need exist.
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
         let socket = paths::socket(&paths::host_run_dir(self.path()), &name.0);
-        ReplicaProcess::new(name.clone(), self.workload_dir(&name.0), socket)
+        ReplicaProcess {
+            name: name.clone(),
+            directory: self.workload_dir(&name.0),
+            socket,
+            key_file: self.state_key_path(),
+        }
     }
 }
 
@@ -77,10 +84,6 @@ pub(crate) fn run_log_name(number: u64) -> String {
 }
 
 impl ReplicaProcess {
-    fn new(name: WorkloadName, directory: PathBuf, socket: PathBuf) -> Self {
-        Self { name, directory, socket }
-    }
-
     pub(crate) fn name(&self) -> &WorkloadName {
         &self.name
     }
@@ -138,10 +141,10 @@ impl ReplicaProcess {
     pub(crate) fn launch(&self, number: u64, launch: &Launch) -> Result<(), Error> {
         let failed = |error: io::Error| Error::new(ErrorCode::Failed, format!("cannot start a replica: {error}"));
         let file = self.directory.join(paths::LAUNCH_FILE);
-        launch.write(&file).map_err(failed)?;
+        let digest = launch.write(&file).map_err(failed)?;
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").arg("replica").arg(file);
+        command.arg0("pollux").arg("replica").arg(file).args(["--sha256", &digest]);
         // The replica joins the group itself, before it starts a worker.
         match DelegatedGroup::find().and_then(|group| group.prepare(&launch.spec).map_err(|error| error.to_string())) {
             Ok(group) => _ = command.arg("--cgroup").arg(group),
@@ -283,10 +286,17 @@ impl ReplicaProcess {
         let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid
             && number.is_none_or(|number| started.number == number)
-            && !self.is_dead()
+            && self.has_lock_as_input(pid)
         {
             let _ = kill_process(pid, signal);
         }
+    }
+
+    /// Whether `pid` is the running process. The replica can write any number to the file `last`.
+    fn has_lock_as_input(&self, pid: Pid) -> bool {
+        let identify = |path: &Path| path.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
+        let lock = identify(&self.directory.join("lock"));
+        lock.is_some() && lock == identify(format!("/proc/{pid}/fd/0").as_ref())
     }
 }
 
@@ -350,7 +360,12 @@ mod tests {
     use std::time::Instant;
 
     fn process(directory: &Path) -> ReplicaProcess {
-        ReplicaProcess::new(WorkloadName("castor".into()), directory.into(), directory.join("castor.sock"))
+        ReplicaProcess {
+            name: WorkloadName("castor".into()),
+            directory: directory.into(),
+            socket: directory.join("castor.sock"),
+            key_file: directory.join("state.key"),
+        }
     }
 
     fn shell(script: &str) -> Command {
@@ -380,6 +395,22 @@ mod tests {
         assert!(!second.is_dead());
         second.kill(3);
         wait_for(&second, &ReplicaState::Absent);
+    }
+
+    #[test]
+    fn replica_cannot_direct_a_signal_to_another_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let process = process(directory.path());
+        assert!(process.start(1, false, shell("exec sleep 1000")).unwrap());
+        let own: StartRecord = process.read_json("last");
+        let mut other = shell("exec sleep 1000").spawn().unwrap();
+        process.write_json("last", &StartRecord { pid: other.id(), ..own }).unwrap();
+        process.kill(1);
+        kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
+        assert_eq!(std::os::unix::process::ExitStatusExt::signal(&other.wait().unwrap()), Some(Signal::TERM.as_raw()));
+        process.write_json("last", &own).unwrap();
+        process.kill(1);
+        wait_for(&process, &ReplicaState::Absent);
     }
 
     #[test]

@@ -13,6 +13,8 @@ use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnectio
 use pollux_fs::FileVersion;
 use pollux_switch::{Control, Remote, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectError, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
+use pollux_vmm::broker::Broker;
+use pollux_vmm::confinement::{self, GatewayFiles};
 use pollux_vmm::egress::AddressSource;
 use pollux_vmm::{ErrorExt, error_line};
 use std::collections::BTreeMap;
@@ -54,6 +56,19 @@ struct Gateway {
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name.into()).spawn(run)
+}
+
+/// Confines this process as the gateway of the host with the state directory `dir`. It must have one thread.
+///
+/// Fails as [`confinement::confine_gateway`] does.
+pub fn confine_gateway(dir: &HostDir) -> Result<Broker, Error> {
+    let links = shared_port::socket_path(dir.path(), shared_port::GATEWAY);
+    let files = GatewayFiles {
+        trust_dir: dir.trust().directory().into(),
+        directory: plan::path(dir, ""),
+        sockets: vec![plan::path(dir, PORT_SOCKET), plan::path(dir, API_SOCKET), links],
+    };
+    confinement::confine_gateway(files).map_err(|error| Error::from_chain(error.as_ref()))
 }
 
 /// Runs this host's gateway until the daemon removes its plan, or the host leaves its cluster.
@@ -226,7 +241,7 @@ impl Gateway {
         let mut attempts = BTreeMap::<String, (JoinHandle<()>, Instant)>::new();
         loop {
             let is_plan_gone = self.reload().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-            if is_plan_gone || matches!(self.dir.read_config(), Ok(None)) {
+            if is_plan_gone || self.dir.has_left_cluster() {
                 return;
             }
             attempts.retain(|_, (thread, started)| !thread.is_finished() || started.elapsed() < LINK_RETRY_INTERVAL);

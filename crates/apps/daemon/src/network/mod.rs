@@ -19,7 +19,7 @@ pub use allocation::allocate_gateway;
 pub(crate) use allocation::reserve;
 pub(crate) use allocation::restore_gateway;
 pub(crate) use checks::checks;
-pub use gateway::run_gateway;
+pub use gateway::{confine_gateway, run_gateway};
 pub(crate) use ports::check_ports;
 pub use subnet::Subnet;
 pub(crate) use supervisor::gateway_connections;

@@ -7,6 +7,7 @@ use crate::requests::handler::Handler;
 use crate::store::records::Store;
 use pollux_api::{Check, CheckResult, Request, State};
 use pollux_cluster::{ClusterView, DesiredState, Fitness, HostName};
+use pollux_sandbox::KernelSupport;
 use pollux_vmm::error_line;
 use std::time::{Duration, Instant};
 
@@ -63,7 +64,26 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
             Check { hint: error.hint, ..passed("kvm", format!("only x86-64 VMs need it; {}", error.message)) }
         }
     };
-    vec![kernel, space, kvm]
+    vec![kernel, check_confinement(KernelSupport::detect()), space, kvm]
+}
+
+/// Checks that the kernel has the mechanisms with which replicas and the gateway confine themselves.
+fn check_confinement(support: KernelSupport) -> Check {
+    if !support.has_seccomp {
+        let detail = "the kernel has no seccomp filters, so no process is confined, and no native workload can run";
+        return failed("confinement", CheckResult::Warning, detail, "use a kernel with CONFIG_SECCOMP_FILTER");
+    }
+    if support.landlock_version == 0 {
+        let detail = "Landlock is unavailable, so a compromised replica or gateway could read the host's key";
+        let hint = "use Linux 5.13 or later with `landlock` in the kernel parameter `lsm`; a container must allow its syscalls";
+        return failed("confinement", CheckResult::Warning, detail, hint);
+    }
+    if !support.limits_signals() {
+        let detail =
+            "seccomp and Landlock confine replicas and the gateway, but a replica can signal its user's processes";
+        return Check { hint: Some("Linux 6.12 or later prevents that".into()), ..passed("confinement", detail) };
+    }
+    passed("confinement", "seccomp and Landlock confine replicas and the gateway")
 }
 
 /// Checks whether this daemon can give its replicas control groups. Only a CPU quota depends on that.
@@ -96,6 +116,8 @@ impl<S: Store> Handler<S> {
                 Err((cause, hint)) => failed(name, CheckResult::Error, cause, hint),
             });
         let mut checks: Vec<_> = network_checks.chain(self.check_store()).collect();
+        // The command has checked its own process. A unit's or a container's filter may hide Landlock from the daemon.
+        checks.extend(Some(check_confinement(KernelSupport::detect())).filter(|check| check.result != CheckResult::Ok));
         let Ok((view, snapshot)) = self.current_view() else { return checks };
         checks.push(check_cgroup(snapshot.records.known_workloads().any(|record| record.spec.has_cpu_quota())));
         checks.extend(self.check_hosts(&view));

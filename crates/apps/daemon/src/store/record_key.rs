@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use pollux_store::random::random_bytes;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
+use std::path::Path;
 use std::{fmt, io};
 
 /// The key for the workloads' records.
@@ -56,6 +57,11 @@ impl RecordKey {
     /// Fails as `getrandom(2)` does.
     pub fn generate() -> io::Result<Self> {
         random_bytes().map(Self)
+    }
+
+    /// Reads a file that has only the key. Fails with `InvalidData` if it has another length.
+    pub(crate) fn read(path: &Path) -> io::Result<Self> {
+        std::fs::read(path)?.try_into().map(Self).map_err(|_| io::ErrorKind::InvalidData.into())
     }
 
     fn cipher(&self) -> Option<LessSafeKey> {

@@ -1,6 +1,7 @@
 //! Fuzzing entry point for handshake messages. It bypasses TLS, which a fuzzer cannot complete.
 
-use super::{ClientHello, HandshakeResponse, ServerHello, Service, Trust};
+use super::{ClientHello, HandshakeResponse, ServerHello, Service, Session, Trust};
+use crate::delegation::KeySource;
 use crate::key::PublicKey;
 use crate::known::Peer;
 use crate::token::Token;
@@ -12,16 +13,18 @@ use std::net::SocketAddr;
 #[must_use]
 pub fn fuzz_messages(trust: &Trust, key: PublicKey, token: Option<&Token>, bytes: &[u8]) -> Vec<Peer> {
     let mut accepted = Vec::new();
-    if let Ok(ClientHello { rotations, join }) = postcard::from_bytes(bytes) {
-        accepted.extend(trust.identify_peer(key, &rotations).ok().flatten());
+    let source = KeySource::Directory(trust);
+    let session = Session { peer_key: key, binding: [0; 32] };
+    if let Ok(ClientHello { credentials, join }) = postcard::from_bytes(bytes) {
+        accepted.extend(source.verify_client(Service::Replication, session, &credentials, None));
         if let Some(mut join) = join {
             join.secret = token.map_or(join.secret, |token| token.secret);
             accepted.extend(trust.validate_and_redeem(key, join).ok().and_then(Result::ok));
         }
     }
-    if let Ok(server_hello) = postcard::from_bytes::<ServerHello>(bytes) {
+    if let Ok(ServerHello { credentials }) = postcard::from_bytes(bytes) {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        accepted.extend(trust.verify_server(address, Service::Replication, key, &server_hello));
+        accepted.extend(source.verify_server(address, Service::Replication, session, &credentials, None));
     }
     if let Ok(HandshakeResponse::Refused(reason)) = postcard::from_bytes(bytes) {
         let _ = reason.to_string();

@@ -84,8 +84,8 @@ impl Link {
         request(RTM_SETLINK, 0, &header).map(drop)
     }
 
-    /// Routes `address` to this device.
-    pub(super) fn replace_route(&self, address: Ipv4Addr) -> io::Result<()> {
+    /// Routes `address` to this device. Fails with `EPERM` without `CAP_NET_ADMIN`.
+    pub fn replace_route(&self, address: Ipv4Addr) -> io::Result<()> {
         request(RTM_NEWROUTE, NLM_F_CREATE_OR_REPLACE, &self.route(address)).map(drop)
     }
 

@@ -3,19 +3,19 @@
 //! Invariant: a backup's host attracts no traffic. Its macvtap device is down, it has no route, and the hook has not run.
 //! The first frame that passes the fence activates them, and only a replica that has won its claim sends one.
 
+use super::device_control::{DeviceGrant, Operation};
 use super::netlink::Link;
 use super::uplink::{self, Uplink, UplinkMode};
-use super::{Attachment, Connection, gratuitous_arp, hook, lock};
+use super::{Attachment, Connection, hook, lock};
 use crate::sys::tap;
 use pollux_switch::MAX_FRAME_BYTES;
 use pollux_switch::offload::{self, TcpLayout};
 use pollux_types::Frames;
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
@@ -34,7 +34,7 @@ const GSO_TCPV6: u8 = 4;
 const ETHERTYPE_RARP: [u8; 2] = [0x80, 0x35];
 
 /// A TAP or macvtap device, and the host's settings for floating addresses.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TapConfig {
     pub name: String,
     /// `None` if the operator has set the device up.
@@ -45,8 +45,7 @@ pub struct TapConfig {
 
 #[derive(Debug)]
 struct Tap {
-    config: TapConfig,
-    address: Option<Ipv4Addr>,
+    grant: DeviceGrant,
     has_offloads: bool,
     is_active: AtomicBool,
     /// Whether the guest has announced itself since the port's thread, `monitor`, has last repeated that.
@@ -64,24 +63,25 @@ struct History {
 }
 
 impl Tap {
-    fn mode(&self) -> Option<UplinkMode> {
-        self.config.uplink.as_ref().map(|uplink| uplink.mode)
-    }
-
     /// Makes the host pass the address's traffic to the device. Idempotent.
     fn attract(&self, link: &Link) -> Result<(), String> {
-        match (self.mode(), self.address) {
-            (Some(UplinkMode::Interface), _) if !link.is_up => link.set_up(),
-            (Some(UplinkMode::Routed), Some(address)) if link.is_up => link.replace_route(address),
-            _ => Ok(()),
+        let is_needed = match self.grant.mode() {
+            Some(UplinkMode::Interface) => !link.is_up,
+            Some(UplinkMode::Routed) => link.is_up,
+            Some(UplinkMode::Bridge) | None => false,
+        };
+        if is_needed {
+            self.grant
+                .request(Operation::Attract)
+                .map_err(|error| format!("cannot activate {}: {error}", link.name))?;
         }
-        .map_err(|error| format!("cannot activate {}: {error}", link.name))
+        Ok(())
     }
 
     /// Returns why the guest cannot reach its clients, or could not after a takeover.
     fn check(self: &Arc<Self>, history: &mut History, connection: &Connection) -> Result<(), String> {
-        let name = &self.config.name;
-        let link = uplink::find(&self.config.name)?;
+        let name = &self.grant.config.name;
+        let link = uplink::find(&self.grant.config.name)?;
         if history.index.is_some_and(|index| index != link.index) || connection.is_detached.load(Ordering::SeqCst) {
             let device = Device::open(self).map_err(|error| format!("cannot open {name}: {error}"))?;
             connection.offer(Attachment::Tap(device));
@@ -90,11 +90,11 @@ impl Tap {
         if self.is_active.load(Ordering::Relaxed) {
             self.attract(&link)?;
         }
-        if !link.is_up && self.mode() != Some(UplinkMode::Interface) {
+        if !link.is_up && self.grant.mode() != Some(UplinkMode::Interface) {
             return Err(format!("{name} is down"));
         }
         history.had_bridge |= link.master.is_some();
-        match (&self.config.uplink, link.master) {
+        match (&self.grant.config.uplink, link.master) {
             (Some(uplink), master) => match uplink.check(&mut history.bridge_port)? {
                 bridge if uplink.mode == UplinkMode::Bridge && master != Some(bridge.index) => {
                     Err(format!("{name} is not a port of the bridge {}", bridge.name))
@@ -113,40 +113,16 @@ impl Tap {
     }
 
     fn activate(&self, connection: &Arc<Connection>) {
-        if let Err(cause) = uplink::find(&self.config.name).and_then(|link| self.attract(&link)) {
+        if let Err(cause) = uplink::find(&self.grant.config.name).and_then(|link| self.attract(&link)) {
             connection.set_fault(Some(cause));
         }
-        let (Some(hook), Some(uplink), Some(address)) = (&self.config.hook, &self.config.uplink, self.address) else {
-            return;
-        };
-        let mut command = Command::new(hook);
+        let Some(hook) = self.grant.config.hook.clone() else { return };
+        let grant = self.grant.clone();
         let shared = connection.clone();
-        command.env("POLLUX_ADDRESS", address.to_string());
-        command.env("POLLUX_DEVICE", &self.config.name).env("POLLUX_UPLINK", &uplink.device);
         let thread = std::thread::Builder::new().name("hook".into());
-        if let Err(error) = thread.spawn(move || hook::run_until_success(command, &shared)) {
+        if let Err(error) = thread.spawn(move || hook::run_until_success(&hook, &grant, &shared)) {
             *lock(&connection.hook_error) = Some(format!("cannot run the address hook: {error}"));
         }
-    }
-
-    /// In routed mode, the guest's announcement ends at this host, which repeats it with its own MAC address.
-    fn announce_on_uplink(&self) -> io::Result<()> {
-        let (Some(Uplink { mode: UplinkMode::Routed, device }), Some(address)) = (&self.config.uplink, self.address)
-        else {
-            return Ok(());
-        };
-        let link = Link::by_name(device)?;
-        tap::send_on_device(link.index, &gratuitous_arp(link.mac, address))
-    }
-}
-
-/// Makes the host stop passing the traffic of `address` to the device. The thread of its port must have ended.
-pub(super) fn deactivate(config: &TapConfig, address: Option<Ipv4Addr>) -> io::Result<()> {
-    let link = Link::by_name(&config.name)?;
-    match (config.uplink.as_ref().map(|uplink| uplink.mode), address) {
-        (Some(UplinkMode::Interface), _) => link.set_down(),
-        (Some(UplinkMode::Routed), Some(address)) => link.delete_route(address),
-        _ => Ok(()),
     }
 }
 
@@ -172,9 +148,9 @@ fn segmentation_header(frame: &[u8], segment_bytes: u16) -> Option<[u8; tap::HEA
 
 impl Device {
     fn open(tap: &Arc<Tap>) -> io::Result<Self> {
-        // Opening a TAP device that does not exist would create one that leads nowhere.
-        let link = Link::by_name(&tap.config.name)?;
-        let file = tap::open_for_guest(&link.name, (link.kind == "macvtap").then_some(link.index), tap.has_offloads)?;
+        let file = tap.grant.request(Operation::Open { has_offloads: tap.has_offloads })?;
+        // The kernel drops a descriptor for which this process has no room.
+        let file = file.ok_or(rustix::io::Errno::MFILE)?;
         // One more byte reveals a frame that is too long.
         Ok(Self { tap: tap.clone(), file, buffer: vec![0; tap::HEADER_BYTES + MAX_FRAME_BYTES + 1] })
     }
@@ -209,7 +185,7 @@ impl Device {
                     dropped += 1;
                     continue;
                 }
-                _ => return Err(format!("{} was removed", self.tap.config.name)),
+                _ => return Err(format!("{} was removed", self.tap.grant.config.name)),
             };
             // A frame that still needs its checksum comes from this host, or from segments that the kernel has verified.
             let is_verified = flags & (NEEDS_CHECKSUM | DATA_VALID) != 0;
@@ -243,15 +219,9 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn open(
-        config: TapConfig,
-        address: Option<Ipv4Addr>,
-        has_offloads: bool,
-        connection: Arc<Connection>,
-    ) -> io::Result<Self> {
+    pub(super) fn open(grant: DeviceGrant, has_offloads: bool, connection: Arc<Connection>) -> io::Result<Self> {
         let tap = Arc::new(Tap {
-            config,
-            address,
+            grant,
             has_offloads,
             is_active: Default::default(),
             is_announcement_due: Default::default(),
@@ -270,7 +240,8 @@ impl Monitor {
         while !self.connection.closed.load(Ordering::SeqCst) {
             if self.tap.is_announcement_due.swap(false, Ordering::Relaxed)
                 && self.connection.fence.is_open()
-                && let Err(error) = self.tap.announce_on_uplink()
+                && self.tap.grant.mode() == Some(UplinkMode::Routed)
+                && let Err(error) = self.tap.grant.request(Operation::Announce)
             {
                 tracing::debug!(%error, "cannot announce the address on the uplink");
             }

@@ -1,18 +1,19 @@
 //! How a host connects floating addresses to the operator's network, and whether that connection works.
 
 use super::netlink::Link;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
 /// The host's device for floating addresses, written as `bridge=NAME`, `interface=NAME` or `routed=NAME`.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Uplink {
     pub mode: UplinkMode,
     pub device: String,
 }
 
 /// How a guest's device is attached to the [`Uplink`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum UplinkMode {
     /// A TAP device is a port of the bridge.
     Bridge,

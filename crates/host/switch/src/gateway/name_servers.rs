@@ -52,7 +52,7 @@ impl NameServers {
     fn load(&mut self, now: Instant) {
         self.loaded_at = now;
         let Some(file) = &self.file else { return };
-        let servers = parse(&std::fs::read(file).unwrap_or_default());
+        let servers = parse(&pollux_fs::broker::files::read(file).unwrap_or_default());
         if !servers.is_empty() {
             self.failed.retain(|server| servers.contains(server));
             self.servers = servers;

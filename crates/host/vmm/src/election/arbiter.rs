@@ -6,12 +6,12 @@
 //! "unreachable", and waits.
 
 use crate::election::grace::Grace;
+use crate::election::store::ReplicaStore;
 use crate::hints::error_line;
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
-use pollux_store::ClusterStore;
 use pollux_types::Generation;
 use std::io;
 use std::sync::mpsc::{Sender, channel};
@@ -78,7 +78,7 @@ impl Claimant {
     }
 
     /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
-    pub(crate) fn spawn(self, mut arbiter: ClusterStore, events: EventSender) -> io::Result<Sender<Generation>> {
+    pub(crate) fn spawn(self, mut arbiter: ReplicaStore, events: EventSender) -> io::Result<Sender<Generation>> {
         let (claims, inbox) = channel::<Generation>();
         std::thread::Builder::new().name("arbiter".into()).spawn(move || {
             while let Ok(generation) = inbox.recv() {
@@ -95,7 +95,7 @@ impl Claimant {
         Ok(claims)
     }
 
-    fn try_claim(&self, arbiter: &mut ClusterStore, generation: Generation) -> ClaimResult {
+    fn try_claim(&self, arbiter: &mut ReplicaStore, generation: Generation) -> ClaimResult {
         let Some(claim) = self.build_claim(generation) else {
             tracing::error!(%generation, "cannot claim the generation: the previous primary is unknown");
             return ClaimResult::Unreachable;
@@ -122,15 +122,12 @@ impl Claimant {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_store::StoreUrl;
     use std::time::Duration;
 
     #[test]
     fn claimant_wins_only_consecutive_generations() {
         let directory = tempfile::tempdir().unwrap();
-        let url = StoreUrl::Directory(directory.path().into());
-        url.init(&Default::default()).unwrap();
-        let mut arbiter = ClusterStore::open(&url, &Default::default(), None).unwrap();
+        let mut arbiter = ReplicaStore::for_test(directory.path(), "vm");
         let vm = "vm".to_owned();
         let holder = "a".to_owned();
         let secret = Secret([1; 32]);

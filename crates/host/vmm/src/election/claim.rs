@@ -7,6 +7,7 @@
 //! generation that it holds, so its exit never stops a workload that runs elsewhere.
 
 use crate::election::arbiter::Claimant;
+use crate::election::store::ReplicaStore;
 use crate::hints::{ErrorExt, error_line};
 use anyhow::{Context, Result};
 use pollux_api::{BranchId, LabelId};
@@ -17,7 +18,6 @@ use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabeledImage, Labeler};
-use pollux_store::ClusterStore;
 use pollux_store::random::random_bytes;
 use pollux_types::Generation;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex};
 /// This process's election state for one workload.
 #[derive(Clone, Debug)]
 pub(crate) struct ElectionState {
-    pub(crate) arbiter: ClusterStore,
+    pub(crate) arbiter: ReplicaStore,
     /// The generation that this process starts in, or joins.
     pub(crate) generation: Generation,
     pub(crate) secret: Secret,
@@ -41,7 +41,7 @@ pub(crate) struct ElectionState {
 
 impl ElectionState {
     /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
-    pub(crate) fn find(mut arbiter: ClusterStore, name: &str, holder: String) -> Result<Self> {
+    pub(crate) fn find(mut arbiter: ReplicaStore, name: &str, holder: String) -> Result<Self> {
         let store = arbiter.url();
         let newest = arbiter.latest_claim(name)?;
         let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held_error| {
@@ -57,7 +57,7 @@ impl ElectionState {
     }
 
     /// Creates the state for a backup whose primary has authenticated as `greet`.
-    pub(crate) fn for_backup(arbiter: ClusterStore, holder: String, greet: &Greet) -> Result<Self> {
+    pub(crate) fn for_backup(arbiter: ReplicaStore, holder: String, greet: &Greet) -> Result<Self> {
         let name = greet.vm.clone();
         let primary = greet.holder.clone();
         let generation = greet.generation;
@@ -183,15 +183,11 @@ fn random_secret() -> Result<Secret> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_store::StoreUrl;
-    use pollux_trust::Policy;
 
     #[test]
     fn only_holder_retires_generation() {
         let directory = tempfile::tempdir().unwrap();
-        let store = StoreUrl::Directory(directory.path().into());
-        store.init(&Policy::default()).unwrap();
-        let store = ClusterStore::open(&store, &Policy::default(), None).unwrap();
+        let store = ReplicaStore::for_test(directory.path(), "vm");
         let find = |holder: &str| ElectionState::find(store.clone(), "vm", holder.into());
         let mut first = find("a").unwrap();
         let mut second = find("b").unwrap();

@@ -1,7 +1,8 @@
 //! Defers a claim while the store may have forgotten a takeover. [`pollux_arbiter::grace`] has the rule.
 
+use crate::election::store::ReplicaStore;
+use pollux_api::Error;
 use pollux_arbiter::{Arbiter, Claim, Epoch, grace};
-use pollux_store::{ClusterStore, StoreError};
 use pollux_types::Generation;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -81,18 +82,18 @@ impl Grace {
     }
 
     /// Returns whether `claim` must be repeated later. Blocks until the store responds.
-    pub(crate) fn defers(&self, store: &mut ClusterStore, claim: &Claim) -> Result<bool, StoreError> {
-        let wait = self.wait_for(claim.generation, store.location().epoch);
+    pub(crate) fn defers(&self, store: &mut ReplicaStore, claim: &Claim) -> Result<bool, Error> {
+        let wait = self.wait_for(claim.generation, store.epoch());
         let is_decided = store.get_claim(&claim.vm, claim.generation)?.is_some();
         // A move copies all claims, and a forced one keeps none.
-        let has_moved = store.location().epoch != wait.epoch;
+        let has_moved = store.epoch() != wait.epoch;
         let mut is_deferred = false;
         if !is_decided
             && !has_moved
             && !wait.is_confirmed
             && let Some(uptime) = grace::required_uptime(wait.since.elapsed())
         {
-            is_deferred = !store.has_run_for(uptime)?;
+            is_deferred = !store.has_run_for(&claim.vm, uptime)?;
         }
         if is_deferred && !wait.is_deferred {
             tracing::warn!("the store has just started, and may have been restored; waiting for the hosts' reports");
@@ -120,14 +121,11 @@ impl Grace {
 mod tests {
     use super::*;
     use pollux_arbiter::Secret;
-    use pollux_store::StoreUrl;
 
     #[test]
     fn suspended_replica_defers_to_a_store_that_is_younger_until_its_daemon_confirms() {
         let directory = tempfile::tempdir().unwrap();
-        let url = StoreUrl::Directory(directory.path().into());
-        url.init(&Default::default()).unwrap();
-        let mut store = ClusterStore::open(&url, &Default::default(), None).unwrap();
+        let mut store = ReplicaStore::for_test(directory.path(), "db");
         let secret = Secret::default();
         let claim = Claim { vm: "db".into(), generation: Generation(1), holder: "a".into(), predecessor: None, secret };
         let suspended = || {

@@ -10,10 +10,10 @@
 //! than a healthy one, or the probes of many replicas would keep it from recovering.
 
 use crate::election::arbiter::Claimant;
+use crate::election::store::ReplicaStore;
 use crate::hints::error_line;
 use pollux_api::{Role, StoreFault};
 use pollux_arbiter::{Arbiter, Decision};
-use pollux_store::ClusterStore;
 use pollux_types::Generation;
 use std::io;
 use std::mem::discriminant;
@@ -58,7 +58,7 @@ impl ProbeResult {
 /// A handle to the probe of one replica. Clones share the results.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreProbe {
-    store: ClusterStore,
+    store: ReplicaStore,
     claimant: Claimant,
     result: Arc<Mutex<ProbeResult>>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct StoreProbe {
 impl StoreProbe {
     /// Starts to probe. `state` returns the replica's role and generation.
     pub(crate) fn spawn(
-        store: ClusterStore,
+        store: ReplicaStore,
         claimant: Claimant,
         state: impl Fn() -> (Role, Generation) + Send + 'static,
     ) -> io::Result<Self> {

@@ -5,7 +5,7 @@
 
 use super::HistoryDir;
 use super::space::HistorySpace;
-use super::writer_process::{Job, WriterProcess, read_line, write_line};
+use super::writer_process::{WriterProcess, WriterRequest, read_line, write_line};
 use crate::hints::error_line;
 use crate::status::SharedStatus;
 use pollux_io::outfile::{self, Content};
@@ -76,13 +76,13 @@ impl Progress {
 
 /// Sends the chunks from `inbox` to a new process, and waits for its exit. An empty chunk ends the snapshot.
 pub(super) fn forward(
-    job: RecordingJob,
+    file_name: String,
     inbox: &Receiver<Vec<u8>>,
     progress: &Progress,
     status: &SharedStatus,
 ) -> io::Result<()> {
-    let spawned = WriterProcess::spawn(Job::Recording, &job);
-    let WriterProcess { mut child, mut input, mut output } =
+    let spawned = WriterProcess::spawn(&WriterRequest::Recording { file_name });
+    let WriterProcess { exit, mut input, mut output } =
         spawned.inspect_err(|error| progress.fail(format!("cannot start its writer: {error}")))?;
     let result = std::thread::scope(|scope| {
         std::thread::Builder::new().name("recorder-report".into()).spawn_scoped(scope, || {
@@ -94,7 +94,7 @@ pub(super) fn forward(
         drop(input);
         result
     });
-    child.wait()?;
+    exit.wait();
     result.inspect_err(|error| progress.fail(format!("its writer has failed: {error}")))
 }
 

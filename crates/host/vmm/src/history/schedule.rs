@@ -12,12 +12,12 @@ use crate::history::restore::cluster::ClusterHistory;
 use crate::history::restore::spans::read_index;
 use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};
 use crate::history::space::{self, HistorySpace, Part, SNAPSHOT_SUFFIX, TIME_DIGITS, scheduled_time};
-use crate::history::writer_process::{Job, WriterProcess, read_line, write_line};
+use crate::history::writer_process::{WriterProcess, WriterRequest, read_line, write_line};
 use crate::history::{parse_name, recordings, retention};
 use crate::host_settings::HostSettings;
 use crate::status::SharedStatus;
 use pollux_api::spec::History;
-use pollux_api::{DaemonClient, Error, ProtectionState, Role, SnapshotIndex};
+use pollux_api::{DaemonClient, Error, ProtectionState, Role, SnapshotIndex, Spec};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Write};
@@ -68,25 +68,31 @@ pub(super) struct Schedule {
     started_ms: u64,
 }
 
+impl Schedule {
+    /// Returns `None` unless the specification schedules snapshots.
+    pub(super) fn new(spec: &Spec, host: &HostSettings) -> Option<Self> {
+        let history = spec.history.clone().filter(|history| history.snapshot_interval.is_some())?;
+        let is_plaintext = host.policy.is_plaintext(Ipv4Addr::LOCALHOST.into());
+        Some(Self {
+            history,
+            workload: spec.name.clone(),
+            socket: host.socket.clone(),
+            trust: (!is_plaintext).then(|| host.policy.trust().directory().into()),
+            has_store: host.store.is_some(),
+            host_dir: host.host_dir.clone(),
+            started_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+        })
+    }
+}
+
 /// Starts the thread, if the specification schedules snapshots.
-pub(crate) fn spawn(status: SharedStatus, host: &HostSettings) -> std::io::Result<()> {
-    let spec = status.spec();
-    let Some(history) = spec.history.filter(|history| history.snapshot_interval.is_some()) else {
+pub(crate) fn spawn(status: SharedStatus) -> std::io::Result<()> {
+    if status.spec().history.is_none_or(|history| history.snapshot_interval.is_none()) {
         return Ok(());
-    };
-    let trust = (!host.policy.is_plaintext(Ipv4Addr::LOCALHOST.into())).then(|| host.policy.trust().directory().into());
-    let schedule = Schedule {
-        history,
-        workload: spec.name,
-        socket: host.socket.clone(),
-        trust,
-        has_store: host.store.is_some(),
-        host_dir: host.host_dir.clone(),
-        started_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
-    };
+    }
     let supervise = move || {
         loop {
-            let Err(error) = exchange_states(&schedule, &status);
+            let Err(error) = exchange_states(&status);
             tracing::warn!(%error, "the process that takes the scheduled snapshots has failed");
             status.lock().history.snapshot_error = Some("the process that takes them has failed".into());
             std::thread::sleep(RETRY_INTERVAL);
@@ -118,8 +124,8 @@ struct ScheduleState {
 }
 
 /// Runs the schedule's process until it fails.
-fn exchange_states(schedule: &Schedule, shared: &SharedStatus) -> io::Result<std::convert::Infallible> {
-    let WriterProcess { mut child, mut input, mut output } = WriterProcess::spawn(Job::Schedule, &schedule)?;
+fn exchange_states(shared: &SharedStatus) -> io::Result<std::convert::Infallible> {
+    let WriterProcess { exit, mut input, mut output } = WriterProcess::spawn(&WriterRequest::Schedule)?;
     let error = loop {
         let status = shared.report();
         let replica = ReplicaState {
@@ -144,7 +150,7 @@ fn exchange_states(schedule: &Schedule, shared: &SharedStatus) -> io::Result<std
         std::thread::sleep(POLL_INTERVAL);
     };
     drop(input);
-    child.wait()?;
+    exit.wait();
     Err(error)
 }
 

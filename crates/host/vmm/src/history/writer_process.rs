@@ -1,41 +1,46 @@
-//! The processes that access a history's directory for a replica (`pollux history-writer`).
+//! The processes that access a history's directory for a replica (`pollux history-writer`). Its broker starts them.
 //!
 //! Invariant: the replica's own process never accesses that directory. A thread that waits for a frozen or hung file system
-//! cannot be killed, and would keep the replica's lock, its disks and its sockets after its exit.
+//! cannot be killed, and would keep the replica's lock, its disks and its sockets after its exit. The directory may also have
+//! the histories of other workloads.
 //!
-//! A process gets its [`Job`] as the first line of its standard input, and exits when that input ends.
+//! A process gets its job from the broker, as the first line of its standard input, and exits when that input ends.
 
+use pollux_fs::broker::{Channel, Service};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
 
-/// What a process writes. It is the first line of its input, and the settings are the second.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) enum Job {
-    Recording,
+/// What a replica may say about a job.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum WriterRequest {
+    Recording { file_name: String },
     Schedule,
+}
+
+/// Tells when a process has exited.
+pub(super) struct WriterExit(Channel);
+
+impl WriterExit {
+    pub(super) fn wait(self) {
+        // The broker sends nothing more, so this ends with an error.
+        let _ = self.0.receive::<()>();
+    }
 }
 
 /// The replica's end of a process.
 pub(super) struct WriterProcess {
-    pub(super) child: Child,
-    pub(super) input: ChildStdin,
-    pub(super) output: BufReader<ChildStdout>,
+    pub(super) exit: WriterExit,
+    pub(super) input: PipeWriter,
+    pub(super) output: BufReader<PipeReader>,
 }
 
 impl WriterProcess {
-    pub(super) fn spawn(job: Job, settings: &impl Serialize) -> io::Result<Self> {
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").arg("history-writer").stdin(Stdio::piped()).stdout(Stdio::piped());
-        // A signal from the terminal must not end the process before the replica has sent its last records.
-        let mut child = command.process_group(0).spawn()?;
-        let mut input = child.stdin.take().expect("the input is a pipe");
-        let output = BufReader::new(child.stdout.take().expect("the output is a pipe"));
-        write_line(&mut input, &job)?;
-        write_line(&mut input, settings)?;
-        Ok(Self { child, input, output })
+    pub(super) fn spawn(request: &WriterRequest) -> io::Result<Self> {
+        let channel = Channel::open(Service::History)?;
+        let ((), descriptors) = channel.call(request)?;
+        let [input, output] = descriptors.try_into().map_err(|_| rustix::io::Errno::MFILE)?;
+        Ok(Self { exit: WriterExit(channel), input: input.into(), output: BufReader::new(output.into()) })
     }
 }
 

@@ -10,7 +10,7 @@ use pollux_api::Spec;
 use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Machine, MachineKind, Net};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
-use pollux_io::net::{Addressing, NetTarget, Nic, TapConfig};
+use pollux_io::net::{Addressing, DeviceGrant, NetTarget, Nic, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_native::runner::RunnerStore;
 use pollux_replica::Event;
@@ -100,13 +100,23 @@ pub(crate) fn attach_nets(
     Ok(())
 }
 
+/// Returns the TAP and macvtap devices of `spec`.
+pub(crate) fn grants(spec: &Spec, host: &HostSettings) -> Vec<DeviceGrant> {
+    let grant =
+        |net: &Net| Some(DeviceGrant { config: tap_config(net, host)?, address: net.ip.map(|address| address.ip) });
+    spec.nets.iter().filter_map(grant).collect()
+}
+
+fn tap_config(net: &Net, host: &HostSettings) -> Option<TapConfig> {
+    let name = net.tap.as_ref()?;
+    // The host's settings describe the device that the daemon has created, and no other.
+    let floating = host.floating.clone().filter(|floating| floating.name == *name);
+    Some(floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }))
+}
+
 fn target(net: &Net, slot: SlotId, host: &HostSettings) -> Result<NetTarget> {
-    if let Some(name) = &net.tap {
-        // The host's settings describe the device that the daemon has created, and no other.
-        let floating = host.floating.clone().filter(|floating| floating.name == *name);
-        return Ok(NetTarget::Tap(
-            floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }),
-        ));
+    if let Some(config) = tap_config(net, host) {
+        return Ok(NetTarget::Tap(config));
     }
     match &host.gateway_socket {
         Some(socket) if net.cluster => Ok(NetTarget::Switch(socket.clone())),

@@ -42,6 +42,17 @@ impl InspectClient {
         }
     }
 
+    /// Continues a session that another process has opened, on a copy of its [`InspectClient::socket`].
+    #[must_use]
+    pub fn resume(connection: Connection, state: InspectSnapshotInfo) -> Self {
+        Self { connection, state }
+    }
+
+    #[must_use]
+    pub fn socket(&self) -> &std::os::unix::net::UnixStream {
+        self.connection.stream()
+    }
+
     #[must_use]
     pub fn is_native(&self) -> bool {
         self.state.harts.is_empty()

@@ -1,7 +1,6 @@
 //! The traits that each type of machine implements, and helpers for their implementations.
 
 use crate::host_io::SystemIo;
-use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
 use pollux_api::spec::MachineKind;
@@ -106,13 +105,10 @@ pub trait StallProbe: Send {
 
 /// Creates machines; implemented by each machine type's config.
 pub trait MachineFactory {
-    /// Checks that this host supports the type of machine, and confines the replica's process if the type needs that.
+    /// Checks that this host supports the type of machine, and reads what the replica cannot once it is confined.
     ///
-    /// Fails with `Unsupported` if a VM needs KVM and this process cannot use it, or if the process cannot be
-    /// confined.
-    fn prepare_process(&self, _spec: &Spec, _host: &HostSettings) -> Result<()> {
-        Ok(())
-    }
+    /// Fails with `Unsupported` if a VM needs KVM and this process cannot use it.
+    fn prepare_process(&self, spec: &Spec) -> Result<()>;
 
     /// Creates the missing disk images of the specification, where the type of machine allows that.
     ///

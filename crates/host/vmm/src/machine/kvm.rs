@@ -5,9 +5,7 @@ use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot
 use super::snapshot_file::load_machine;
 use crate::exit;
 use crate::host_io::SystemIo;
-use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
-use crate::sandbox;
 use anyhow::{Context, Result};
 use pollux_api::spec::{OnExit, VmSpec};
 use pollux_api::{Error, ErrorCode, Spec};
@@ -22,15 +20,6 @@ use pollux_types::{ConsoleId, SlotId};
 pub fn check_kvm() -> Result<(), Error> {
     let hint = "enable virtualisation and join the group kvm; native workloads and RISC-V VMs need no KVM";
     pollux_kvm::check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))
-}
-
-pub(super) fn prepare_process(host: &HostSettings) -> Result<()> {
-    check_kvm()?;
-    if host.floating.as_ref().is_some_and(|tap| tap.hook.is_some()) {
-        tracing::info!("only the vCPU threads get a seccomp filter, because the address hook would inherit it");
-        return Ok(());
-    }
-    sandbox::replica::enter(sandbox::SandboxScope::Process)
 }
 
 /// Returns whether a snapshot that starts with `prefix` holds a VM on KVM.

@@ -2,7 +2,6 @@
 
 use super::hardware::Hardware;
 use super::interface::{AnyBuilder, AnyMachine};
-use crate::host_settings::HostSettings;
 use anyhow::Result;
 use pollux_api::spec::VmSpec;
 use pollux_api::{Error, ErrorCode, Spec};
@@ -17,10 +16,6 @@ fn unsupported() -> Error {
 /// Always fails with `Unsupported`, because this host is not x86-64.
 pub fn check_kvm() -> Result<(), Error> {
     Err(unsupported())
-}
-
-pub(super) fn prepare_process(_: &HostSettings) -> Result<()> {
-    Err(unsupported().into())
 }
 
 pub(crate) fn is_snapshot(_: &[u8]) -> bool {

@@ -8,7 +8,6 @@ use super::libos_config::{BootFiles, libos_config};
 use super::snapshot_file::load_machine;
 use crate::exit;
 use crate::host_io::SystemIo;
-use crate::host_settings::HostSettings;
 use crate::orbit::Runner;
 use anyhow::{Result, ensure};
 use pollux_api::spec::{CpuModel, Native};
@@ -27,7 +26,10 @@ use std::time::Duration;
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
 
 impl MachineFactory for Native {
-    fn prepare_process(&self, _: &Spec, _: &HostSettings) -> Result<()> {
+    fn prepare_process(&self, _: &Spec) -> Result<()> {
+        if self.snapshot.is_none() {
+            super::native_files::pack_roots(self);
+        }
         pollux_native::set_failure_handler(|message| exit::abort(exit::FAILED, Error::new(ErrorCode::Failed, message)));
         Ok(())
     }

@@ -11,9 +11,50 @@ use pollux_storage::volume;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 const MAX_SECRET_BYTES: u64 = 1 << 20;
+
+/// What [`pack_roots`] has packed and [`open_rootfs`] has not taken yet, by the path of the directory or the program.
+static PACKED_ROOTS: Mutex<Vec<(PathBuf, Result<Arc<Image>>)>> = Mutex::new(Vec::new());
+
+/// Packs the root file systems that are directories or programs of the host. A confined process could read neither a
+/// program's libraries nor the files of other users. [`open_rootfs`] returns the errors.
+pub(super) fn pack_roots(native: &Native) {
+    let mut packed = PACKED_ROOTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut directories = Vec::new();
+    for container in native.all_containers() {
+        if let Some(path) = container.rootfs {
+            // Such containers share one root.
+            let root = (path.clone(), container.overlay);
+            if path.is_dir() && !directories.contains(&root) {
+                directories.push(root);
+                packed.push((path.clone(), pack_now(&path)));
+            }
+        } else if let Some(path) =
+            container.entrypoint.iter().chain(&container.command).next().and_then(|name| find_program(name))
+        {
+            packed.push((path.clone(), pack_now(&path)));
+        }
+    }
+}
+
+fn pack_now(path: &Path) -> Result<Arc<Image>> {
+    let archive = if path.is_dir() { rootfs::pack_directory(path)? } else { rootfs::pack_program(path)? };
+    Ok(Image::copy(&archive[..])?)
+}
+
+/// Returns the archive of a directory, or of a program with its libraries.
+fn pack(path: &Path) -> Result<Arc<Image>> {
+    let mut packed = PACKED_ROOTS.lock().unwrap_or_else(PoisonError::into_inner);
+    match packed.iter().position(|(source, _)| source == path) {
+        Some(index) => packed.remove(index).1,
+        None => {
+            drop(packed);
+            pack_now(path)
+        }
+    }
+}
 
 /// Replaces each directory and host program of `native` by a regular file in `directory`, and drops the source of each
 /// volume whose image does not exist. A relative path names a file that the cluster already has.
@@ -88,7 +129,7 @@ pub(super) fn read_secret(secret: &Secret) -> Result<Vec<u8>> {
 /// Returns the root file system as a tar archive. Without `rootfs`, sets the program to its absolute path on the host.
 pub(super) fn open_rootfs(container: &mut Container) -> Result<Arc<Image>> {
     match &container.rootfs {
-        Some(path) if path.is_dir() => Ok(Image::copy(&rootfs::pack_directory(path)?[..])?),
+        Some(path) if path.is_dir() => pack(path),
         Some(path) => open_boot_image(path, "root file system"),
         None => {
             let program =
@@ -99,7 +140,7 @@ pub(super) fn open_rootfs(container: &mut Container) -> Result<Arc<Image>> {
                 Error::new(ErrorCode::Failed, message).hint(hint)
             })?;
             *program = path.to_str().context("the program's path is not UTF-8")?.into();
-            Ok(Image::copy(&rootfs::pack_program(&path)?[..])?)
+            pack(&path)
         }
     }
 }

@@ -6,7 +6,6 @@ use super::interface::AnyMachine;
 use crate::machine::engine;
 use crate::machine::readonly_disks::ReadOnlyDisks;
 use crate::orbit::{Job, Runner, Turn};
-use crate::sandbox::{self, SandboxScope};
 use anyhow::{Context, Result};
 use pollux_api::spec::{Disk, VmSpec};
 use pollux_libos::ORBIT_CONSOLE;
@@ -15,6 +14,7 @@ use pollux_native::NativeMachine;
 use pollux_replay::isolated::IsolatedVm;
 use pollux_replay::orbit;
 use pollux_riscv::{Boot, Config, RiscvMachine};
+use pollux_sandbox::Sandbox;
 use pollux_types::{ConsoleId, SlotId};
 use std::any::Any;
 use std::mem::ManuallyDrop;
@@ -71,6 +71,6 @@ fn isolate(machine: &mut AnyMachine, riscv: &VmSpec) -> Result<IsolatedVm<ReadOn
     machine.discard_snapshot();
     machine.start_tracking();
     let images = open_disks(&riscv.disks)?;
-    sandbox::enter(SandboxScope::Thread, None)?;
+    Sandbox::new(pollux_sandbox::Job::Observer).enter()?;
     Ok(IsolatedVm::new(machine, images, pollux_io::clock::now().0))
 }

@@ -3,7 +3,6 @@
 use super::hardware::Hardware;
 use super::interface::{AnyBuilder, AnyMachine, MachineFactory};
 use super::{kvm, riscv};
-use crate::host_settings::HostSettings;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::{MachineKind, VmSpec};
@@ -17,8 +16,11 @@ impl MachineFactory for VmSpec {
         })
     }
 
-    fn prepare_process(&self, spec: &Spec, host: &HostSettings) -> Result<()> {
-        if is_kvm(spec) { kvm::prepare_process(host) } else { Ok(()) }
+    fn prepare_process(&self, spec: &Spec) -> Result<()> {
+        if is_kvm(spec) {
+            kvm::check_kvm()?;
+        }
+        Ok(())
     }
 
     fn boot(&self, spec: &Spec, disk_bytes: &[u64], _: Option<&pollux_types::CpuFeatures>) -> Result<AnyMachine> {

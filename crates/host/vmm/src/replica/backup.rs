@@ -1,6 +1,7 @@
 //! Starts a backup: waits for a running primary, receives a copy of its workload, and begins replaying its log.
 
 use crate::election::claim::ElectionState;
+use crate::election::store::ReplicaStore;
 use crate::hints::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
@@ -20,7 +21,7 @@ use pollux_io::clock;
 use pollux_machine::MemorySource;
 use pollux_protocol::{Backup, Strategy};
 use pollux_replica::{HostIo, PeerId, Replicator, Standby};
-use pollux_store::{ClusterStore, StoreUrl};
+use pollux_store::StoreUrl;
 use std::time::Duration;
 
 /// How often a waiting backup checks for a stop request.
@@ -42,13 +43,16 @@ pub(crate) fn join(
     listen: &str,
 ) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
     let (socket, address) = ListenSocket::bind(listen, &context.host)?;
-    let arbiter = context.host.open_store()?.context("cannot start a backup without a store")?;
+    anyhow::ensure!(context.host.store.is_some(), "cannot start a backup without a store");
+    let arbiter = ReplicaStore::open()?;
     context.open_console()?;
     let lookup_store = arbiter.clone();
     let spare_links = context.io.exchange.spare_links.clone();
     let listener = Listener::open(socket, context.host.policy.clone(), spare_links, move |link, reader| {
         Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |greet| {
+            // The peer learns only that the authentication has failed.
             lookup_claim(greet, &mut lookup_store.clone())
+                .inspect_err(|cause| tracing::warn!("cannot look up the primary's claim: {cause}"))
         })?)
     })?;
     let mut status = context.io.status.lock();
@@ -146,7 +150,7 @@ fn start_replay(
 
 /// Looks up in the store who won the election that the peer claims to have won, and the winner's secret.
 /// `pollux_protocol::pairing` evaluates the result.
-fn lookup_claim(greet: &Greet, arbiter: &mut ClusterStore) -> Result<(ClaimLookup, Option<Secret>), String> {
+fn lookup_claim(greet: &Greet, arbiter: &mut ReplicaStore) -> Result<(ClaimLookup, Option<Secret>), String> {
     let Greet { vm, generation, .. } = greet;
     pollux_arbiter::validate_name(vm).map_err(|error| format!("invalid workload name {vm:?}: {error}"))?;
     if *generation >= MAX_GENERATION {
@@ -162,17 +166,13 @@ fn lookup_claim(greet: &Greet, arbiter: &mut ClusterStore) -> Result<(ClaimLooku
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_trust::Policy;
     use pollux_types::Generation;
 
     #[test]
     fn lookup_reports_holder_and_retirement() {
         let directory = tempfile::tempdir().unwrap();
-        let store = StoreUrl::Directory(directory.path().into());
-        store.init(&Policy::default()).unwrap();
-        let mut claim =
-            ElectionState::find(ClusterStore::open(&store, &Policy::default(), None).unwrap(), "vm", "a".into())
-                .unwrap();
+        let store = ReplicaStore::for_test(directory.path(), "vm");
+        let mut claim = ElectionState::find(store, "vm", "a".into()).unwrap();
         let greet = claim.greet();
         let arbiter = claim.arbiter.clone();
         let lookup = |generation| {

@@ -98,7 +98,7 @@ impl ReplicaContext {
             }
         })?;
         let growth = super::volume_growth::VolumeGrowth::start(&spec, status.clone())?;
-        crate::history::schedule::spawn(status, &host)?;
+        crate::history::schedule::spawn(status)?;
         let run_loop =
             RunLoop { copier, inspector, history: HistoryWriter::new(&spec), orbits: None, growth, upgrades, sessions };
         let join_requests = Some(join_requests);

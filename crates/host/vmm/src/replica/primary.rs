@@ -2,6 +2,7 @@
 //! in it.
 
 use crate::election::claim::{self, ElectionState};
+use crate::election::store::ReplicaStore;
 use crate::host_io::SystemIo;
 use crate::host_io::devices::{self, Images};
 use crate::host_io::recorder::Recorder;
@@ -88,7 +89,8 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     factory.create_disks()?;
     let images: Images = devices::open_disks(&spec)?;
     let host = &mut context.host;
-    let claim = host.open_store()?.map(|store| ElectionState::find(store, &spec.name, host.new_process_name()));
+    let store = host.store.is_some().then(ReplicaStore::open).transpose()?;
+    let claim = store.map(|store| ElectionState::find(store, &spec.name, host.new_process_name()));
     let claim = claim.transpose()?;
     match &claim {
         Some(claim) => claim.check_labels(&spec, &host.allow_stale)?,
@@ -96,7 +98,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     }
     if !spec.ports.is_empty() {
         // The switch takes the place of a host's gateway, and leases the interface's address itself.
-        let socket = host.socket.with_extension("ports");
+        let socket = host.switch_socket();
         let net = spec.nets.pop().unwrap_or_default();
         let switch = EmbeddedSwitch::start(&spec, net.ip, &socket)?;
         spec.nets.push(Net { cluster: true, mac: net.mac, ..Net::default() });

@@ -5,6 +5,7 @@
 //!
 //! Source: fork(2), close_range(2) (Linux 5.9), PR_SET_PDEATHSIG(2const).
 
+use pollux_fs::broker::{self, Channel, Service};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, kill_process_group, waitpgid, waitpid};
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -44,6 +45,8 @@ pub(crate) fn fork(mut kept_fds: Vec<RawFd>, work: impl FnOnce(UnixStream)) -> i
         return Err(io::Error::last_os_error());
     }
     if let Some(pid) = Pid::from_raw(pid) {
+        // Without that, the child still runs. The replica does not wait, because its guest would.
+        let _ = Channel::open(Service::OomScore).and_then(|broker| broker.send(&pid.as_raw_pid(), &[]));
         return Ok((Child(pid), parent_end));
     }
     if isolate_child(parent, &kept_fds) {
@@ -53,6 +56,18 @@ pub(crate) fn fork(mut kept_fds: Vec<RawFd>, work: impl FnOnce(UnixStream)) -> i
     }
     // SAFETY: `_exit` ends the process without running the parent's exit handlers.
     unsafe { libc::_exit(0) }
+}
+
+/// Makes the child of this broker's replica that `channel` names the first victim when the host is short of memory. No
+/// Landlock rule can allow that one file of /proc.
+pub(crate) fn serve_oom_score(channel: &Channel) -> io::Result<()> {
+    let (pid, _): (i32, _) = channel.receive()?;
+    let replica = Pid::as_raw(getppid());
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    if !status.lines().any(|line| line == format!("PPid:\t{replica}")) {
+        return Err(broker::refusal(&pid));
+    }
+    std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000")
 }
 
 /// Blocks signals, closes all descriptors except the sorted `kept_fds`, and ties the child's life to the parent. Returns
@@ -65,14 +80,15 @@ fn isolate_child(parent: Pid, kept_fds: &[RawFd]) -> bool {
     let is_closed = unsafe {
         let mut all = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
+        // A refused syscall would otherwise kill the child.
+        libc::sigdelset(&raw mut all, libc::SIGSYS);
         libc::sigprocmask(libc::SIG_SETMASK, &raw const all, std::ptr::null_mut());
         gaps.all(|(start, end)| start >= end || libc::syscall(libc::SYS_close_range, start, end - 1, 0) == 0)
     };
     // A message for standard error must not reach a file that has taken its number.
     std::mem::forget([(); 3].map(|()| std::fs::File::open("/dev/null")));
-    // Make the child the first victim when the host is short of memory.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-    let _ = std::fs::write("/proc/self/comm", "pollux-orbit");
+    // The name is only for display.
+    let _ = rustix::thread::set_name(c"pollux-orbit");
     is_closed
         && rustix::process::setpgid(None, None).is_ok()
         && rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).is_ok()

@@ -435,7 +435,7 @@ mod tests {
             table(|i| if i % 4096 == 9 { 0xc3a20f } else { 0 }),
         ] {
             assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 10);
-            assert_eq!(positions(&table, None), []);
+            assert!(positions(&table, None).is_empty());
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::memory_file::{PAGE, ROOT_ADDRESS, RUNNER_ADDRESS};
 use crate::runner::{INTERFACE_VERSION, TUNABLES, elf};
 use crate::sys::file_mapping::FileMapping;
 use crate::sys::{SchedulingHint, set_scheduling_hint};
+use pollux_sandbox::{Job, Sandbox};
 use rustix::fs::{Mode, OFlags};
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
@@ -94,6 +95,7 @@ pub(crate) fn launch(role: Role, sizes: &[u64]) -> io::Result<Infallible> {
 fn serve_forks(mut socket: File) -> io::Result<u64> {
     sandbox::ignore_termination_signals();
     rustix::thread::set_name(c"pollux-launcher")?;
+    Sandbox::new(Job::ForkServer).enter()?;
     loop {
         let (mut taken_reader, mut taken_writer) = io::pipe()?;
         let flags = i64::from(libc::CLONE_PARENT | libc::SIGCHLD);
