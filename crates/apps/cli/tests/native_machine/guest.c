@@ -121,6 +121,33 @@ static void escape_by_madvise(void)
     host_syscall(SYS_madvise, 0, 0, MADV_WILLNEED, 0, 0, 0);
 }
 
+/* 8 is FUTEX_TRYLOCK_PI. */
+static void escape_by_futex(void)
+{
+    int word = 0;
+    host_syscall(SYS_futex, (long)&word, 8, 0, 0, 0, 0);
+}
+
+static void escape_by_mmap(void)
+{
+    host_syscall(SYS_mmap, 0, 2 << 20, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB, -1, 0);
+}
+
+static void escape_by_mprotect(void)
+{
+    host_syscall(SYS_mprotect, 0, 0, PROT_READ | PROT_GROWSDOWN, 0, 0, 0);
+}
+
+static void escape_by_mremap(void)
+{
+    host_syscall(SYS_mremap, 0, 0, 0, MREMAP_MAYMOVE | MREMAP_FIXED, 0, 0);
+}
+
+static void escape_by_fallocate(void)
+{
+    host_syscall(SYS_fallocate, -1, 0, 0, 4096, 0, 0);
+}
+
 /* One syscall fills 2 GiB. */
 static void syscall_bomb(void)
 {
@@ -447,6 +474,8 @@ int main(int, char **words)
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
     SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox); SCENARIO(overwrite_image);
     SCENARIO(move_to_another_worker); SCENARIO(escape_by_madvise); SCENARIO(syscall_bomb); SCENARIO(large_transfers);
+    SCENARIO(escape_by_futex); SCENARIO(escape_by_mmap); SCENARIO(escape_by_mprotect); SCENARIO(escape_by_mremap);
+    SCENARIO(escape_by_fallocate);
     SCENARIO(large_pool);
     return strcmp(words[1], "without_personality") ? 2 : without_personality(words + 2);
 }

@@ -131,6 +131,11 @@ fn attack_on_the_library_os_is_contained() {
         "escape",
         "escape_by_prctl",
         "escape_by_madvise",
+        "escape_by_futex",
+        "escape_by_mmap",
+        "escape_by_mprotect",
+        "escape_by_mremap",
+        "escape_by_fallocate",
         "escape_from_child",
         "forge_mailbox",
         "exit_worker",
@@ -142,6 +147,9 @@ fn attack_on_the_library_os_is_contained() {
             !scenario.starts_with("escape") || output.contains("signal 31 "),
             "the seccomp filter has not killed it: {output}"
         );
+        if let Some(syscall) = scenario.strip_prefix("escape_by_") {
+            assert!(output.contains(&format!("the sandbox has refused the syscall {syscall})")), "{output}");
+        }
         let is_in_child = ["escape_from_child", "exit_worker"].contains(&scenario);
         assert_eq!(output.contains("in another worker"), is_in_child, "{scenario}: {output}");
     }

@@ -13,6 +13,7 @@ use super::enter::{self, STOP_SIGNAL};
 use super::segments::{self, ARCH_SET_FS, ARCH_SET_GS};
 use pollux_libos::{RESERVED_ADDRESSES, USER_ADDRESSES};
 use rustix::thread::{CapabilitySet, CapabilitySets};
+use std::fmt::Write as _;
 use std::io;
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,17 +21,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Syscalls allowed from this process's own code: memory management and I/O on open descriptors. Opening
 /// files and sending signals are excluded, so guest code that jumps here gains nothing.
 const ALLOWED_SYSCALLS: &[i64] = &[
-    libc::SYS_futex,
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_pread64,
     libc::SYS_pwrite64,
     libc::SYS_lseek,
-    libc::SYS_fallocate,
-    libc::SYS_mmap,
     libc::SYS_munmap,
-    libc::SYS_mprotect,
-    libc::SYS_mremap,
     libc::SYS_brk,
     libc::SYS_rt_sigreturn,
     libc::SYS_rt_sigprocmask,
@@ -45,9 +41,51 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_exit_group,
 ];
 
-/// The advice that `madvise` may give, for the C library's allocator and for the heap. Others reach beyond the process,
-/// such as `MADV_HWPOISON` and `MADV_MERGEABLE`.
-const ALLOWED_ADVICE: [i32; 2] = [libc::MADV_DONTNEED, libc::MADV_REMOVE];
+/// A syscall that is allowed only for some values of one argument. The kernel reads at most the lower 32 bits of each.
+struct LimitedSyscall {
+    number: i64,
+    argument: usize,
+    /// The bits that may have any value.
+    free_bits: i32,
+    /// The allowed values of the other bits.
+    values: &'static [i32],
+}
+
+/// The other operations and flags reach code of the kernel that a worker does not need, such as priority inheritance
+/// and huge pages, or reach beyond the process, such as `MADV_HWPOISON`.
+const LIMITED_SYSCALLS: [LimitedSyscall; 6] = [
+    LimitedSyscall {
+        number: libc::SYS_futex,
+        argument: 1,
+        free_bits: libc::FUTEX_PRIVATE_FLAG,
+        values: &[libc::FUTEX_WAIT, libc::FUTEX_WAKE, libc::FUTEX_WAIT_BITSET],
+    },
+    LimitedSyscall {
+        number: libc::SYS_mmap,
+        argument: 3,
+        free_bits: libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_FIXED_NOREPLACE | libc::MAP_NORESERVE,
+        values: &[libc::MAP_SHARED, libc::MAP_PRIVATE],
+    },
+    LimitedSyscall {
+        number: libc::SYS_mprotect,
+        argument: 2,
+        free_bits: libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC,
+        values: &[0],
+    },
+    LimitedSyscall { number: libc::SYS_mremap, argument: 3, free_bits: libc::MREMAP_MAYMOVE, values: &[0] },
+    LimitedSyscall {
+        number: libc::SYS_madvise,
+        argument: 2,
+        free_bits: 0,
+        values: &[libc::MADV_DONTNEED, libc::MADV_REMOVE],
+    },
+    LimitedSyscall {
+        number: libc::SYS_fallocate,
+        argument: 1,
+        free_bits: 0,
+        values: &[libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE],
+    },
+];
 
 /// What a runner and its C library need beyond that before the guest starts. All of them affect only the caller.
 const START_SYSCALLS: &[i64] =
@@ -74,11 +112,12 @@ const ADD_FILTER: [i32; 2] = [
 ];
 
 /// Builds a seccomp BPF program. It allows `syscalls`, `exact` with their first two arguments, `arch_prctl` with
-/// `arch_options`, and [`ALLOWED_ADVICE`]. For any other syscall from this process's own code it returns `refusal`.
+/// `arch_options`, and [`LIMITED_SYSCALLS`]. For any other syscall from this process's own code it returns `refusal`.
 fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], refusal: u32) -> Vec<libc::sock_filter> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
+    const AND: u32 = libc::BPF_ALU | libc::BPF_AND | libc::BPF_K;
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
     let op = |code: u32, k: u32, jump_true: u8, jump_false: u8| libc::sock_filter {
         code: code as u16,
@@ -100,6 +139,14 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], ref
         trap,
         field(offset_of!(libc::seccomp_data, nr)),
     ];
+    for LimitedSyscall { number, argument, free_bits, values } in LIMITED_SYSCALLS {
+        let mut checks = vec![field(offset_of!(libc::seccomp_data, args) + argument * size_of::<u64>())];
+        checks.push(op(AND, !free_bits as u32, 0, 0));
+        checks.extend(values.iter().flat_map(|&value| [op(EQUAL, value as u32, 0, 1), allow]));
+        checks.push(refuse);
+        program.push(op(EQUAL, number as u32, 0, checks.len() as u8));
+        program.extend(checks);
+    }
     program.extend(syscalls.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
     program.push(op(EQUAL, libc::SYS_arch_prctl as u32, 0, 2 * arch_options.len() as u8 + 2));
     // The option is an `int`.
@@ -113,10 +160,6 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], ref
         program.push(op(EQUAL, syscall as u32, 0, checks.len() as u8 + 1));
         program.extend(checks.into_iter().chain([allow]));
     }
-    program.extend([op(EQUAL, libc::SYS_madvise as u32, 1, 0), refuse]);
-    // The advice is an `int`, so the kernel ignores the upper half of the third argument.
-    program.push(field(offset_of!(libc::seccomp_data, args) + 2 * size_of::<u64>()));
-    program.extend(ALLOWED_ADVICE.iter().flat_map(|&advice| [op(EQUAL, advice as u32, 0, 1), allow]));
     program.push(refuse);
     program
 }
@@ -176,9 +219,11 @@ pub(super) fn ignore_termination_signals() {
 }
 
 /// Confines this process for a runner that has not started. Other syscalls fail with `ENOSYS`, because the C library of
-/// a later runner may try some that it can do without.
+/// a later runner may try some that it can do without. Those that the replica's own filter refuses raise `SIGSYS`.
 pub(super) fn confine_launcher() -> io::Result<()> {
     ignore_termination_signals();
+    // SAFETY: this installs no handler. The present one is in code that the launcher discards.
+    unsafe { libc::signal(libc::SIGSYS, libc::SIG_DFL) };
     // Fail now if `enable_faulting` would.
     set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
     rustix::thread::set_no_new_privs(true)?;
@@ -278,13 +323,12 @@ impl std::fmt::Write for FixedBuffer {
 /// Terminates after a fatal signal outside guest code, caused by guest corruption or a bug.
 pub(crate) fn die(signal: i32, pc: u64, rax: u64, addr: u64) -> ! {
     let mut line = FixedBuffer { bytes: [0; 200], len: 0 };
-    let _ = std::fmt::Write::write_fmt(
-        &mut line,
-        format_args!(
-            "guest process crashed: signal {signal} in the library OS at {pc:#x} (address \
-             {addr:#x}, rax {rax:#x})\n"
-        ),
-    );
+    // Writing to the buffer cannot fail.
+    let _ = write!(line, "guest process crashed: signal {signal} in the library OS at {pc:#x} ");
+    let _ = match pollux_sandbox::syscall_name(rax) {
+        Some(name) if signal == libc::SIGSYS => writeln!(line, "(the sandbox has refused the syscall {name})"),
+        _ => writeln!(line, "(address {addr:#x}, rax {rax:#x})"),
+    };
     // SAFETY: this writes an initialized buffer and exits.
     unsafe {
         libc::write(libc::STDERR_FILENO, line.bytes.as_ptr().cast(), line.len);
