@@ -180,7 +180,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("completion", "print the script", &["completion bash"]),
     ("manual", "write the manual pages", &["manual man1"]),
     ("history-writer", "write the history", &["history-writer"]),
-    ("broker", "run the broker", &["broker"]),
+    ("broker", "run the broker", &["broker db"]),
     ("detector", "run the detector", &["detector"]),
     ("replica", "run the replica", &["replica launch.json"]),
 ];

@@ -101,8 +101,8 @@ pub fn describe_bind(host: &HostFiles) -> String {
 /// Says why the mount of `path` is not read, and what to do about it.
 pub fn describe_masked(path: &Path) -> String {
     format!(
-        "{path:?} is not read, because you have not named it for this workload on this machine; if it is meant, name it \
-         in `pollux apply` or `compose up`"
+        "cannot read {path:?}: it is not in your allowlist, so the workload keeps its current copy; to allow it, name the \
+         mount in `pollux apply -v`, `apply FILE` or `compose up`"
     )
 }
 

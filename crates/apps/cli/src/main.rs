@@ -192,7 +192,10 @@ enum Command {
     HistoryWriter,
     /// Do for a replica or the gateway what its sandbox forbids; those processes start this command
     #[command(hide = true)]
-    Broker,
+    Broker {
+        /// The workload's name, or `gateway`, for `ps` to show
+        name: String,
+    },
     /// Check a guest in a sandbox; `pollux observe watch` starts this command
     #[command(hide = true)]
     Detector,
@@ -242,7 +245,7 @@ impl Command {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
             Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
-            Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter | Self::Broker => logs::Style::Service,
+            Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter | Self::Broker { .. } => logs::Style::Service,
             _ => logs::Style::Client,
         }
     }
@@ -252,7 +255,7 @@ impl Command {
         match self {
             Self::Run(args) => !args.detach && !args.dry_run,
             Self::Debug(DebugCommand::Record(_)) | Self::Serve(commands::serve::ServeCommand::Gateway) => true,
-            Self::Replica { .. } | Self::Broker | Self::Observe(_) | Self::Top(_) | Self::Detector => true,
+            Self::Replica { .. } | Self::Broker { .. } | Self::Observe(_) | Self::Top(_) | Self::Detector => true,
             _ => false,
         }
     }
@@ -263,7 +266,7 @@ impl Command {
         match self {
             Self::Replica { .. } => c"pollux-replica",
             Self::HistoryWriter => c"pollux-history",
-            Self::Broker => c"pollux-broker",
+            Self::Broker { .. } => c"pollux-broker",
             Self::Detector => c"pollux-detector",
             Self::Serve(ServeCommand::Daemon { detach: false, stop: false, shutdown: false, .. }) => c"pollux-daemon",
             Self::Serve(ServeCommand::Gateway) => c"pollux-gateway",
@@ -282,7 +285,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     let global = &global;
     // A replica takes the host's directory from its launch file.
-    if !matches!(command, Command::Replica { .. } | Command::HistoryWriter | Command::Broker) {
+    if !matches!(command, Command::Replica { .. } | Command::HistoryWriter | Command::Broker { .. }) {
         pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
     }
     match command {
@@ -291,7 +294,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
             return run::run(*args, global);
         }
         Command::HistoryWriter => Ok(pollux_vmm::history::run_writer_process()?),
-        Command::Broker => pollux_vmm::broker::run_broker(),
+        Command::Broker { .. } => pollux_vmm::broker::run_broker(),
         Command::Detector => pollux_diagnose::run_detector(),
         Command::Replica { file, sha256, cgroup } => return replica::run(&file, sha256.as_deref(), cgroup.as_deref()),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),

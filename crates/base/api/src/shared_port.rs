@@ -19,7 +19,7 @@ use rustix::net::{
 };
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ pub fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{address:?} is not HOST:PORT/NAME")));
     }
     let mut result = Err(io::Error::new(io::ErrorKind::NotFound, "no such host"));
-    for candidate in address.split('/').next().unwrap_or_default().to_socket_addrs()? {
+    for candidate in pollux_fs::broker::files::resolve(address.split('/').next().unwrap_or_default())? {
         result = TcpStream::connect_timeout(&candidate, timeout);
         if result.is_ok() {
             break;

@@ -25,7 +25,11 @@ pub(crate) fn needs_override(rules: &[FileRule]) -> io::Result<bool> {
         };
         accessat(CWD, &rule.path, needed, AtFlags::EACCESS) == Err(Errno::ACCESS)
     };
-    let denied = rules.iter().find(is_denied);
+    // The process could have changed the mode of a file in a directory that it manages.
+    let is_managed = |rule: &FileRule| {
+        rules.iter().any(|other| other.access == Access::Manage && rule.path.parent() == Some(&other.path))
+    };
+    let denied = rules.iter().filter(|rule| !is_managed(rule)).find(is_denied);
     set_capabilities(None, sets)?;
     if let Some(rule) = denied {
         tracing::info!("keeping CAP_DAC_OVERRIDE, because {} belongs to another user", rule.path.display());

@@ -106,6 +106,10 @@ pub(crate) fn restrict(rules: &[FileRule]) -> Result<(), RulesetError> {
     for rule in rules {
         // The process reports such a path when it needs the file.
         let Ok(descriptor) = PathFd::new(&rule.path) else { continue };
+        // Landlock rejects a rule for a pipe without a name, such as /dev/stdin.
+        if rule.path.canonicalize().is_err() && !rule.path.is_file() {
+            continue;
+        }
         let mut rights = rule.access.rights();
         if !rule.path.is_dir() {
             rights &= AccessFs::from_file(ABI::V3);

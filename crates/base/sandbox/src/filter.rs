@@ -354,6 +354,15 @@ fn prefix(job: Job) -> Vec<sock_filter> {
     for syscall in optional_syscalls(job) {
         program.extend([skip_unless(c::BPF_JEQ, *syscall as u32), unknown.clone()]);
     }
+    if job != Job::Broker {
+        // The C library's `if_nametoindex` and its client of nscd try such a socket. Rust's have other flags.
+        let [family, kind] = [0, 1].map(|index| load(offset_of!(c::seccomp_data, args) + index * size_of::<u64>()));
+        let skip = |value: u32, jt: u8, jf: u8| instruction(c::BPF_JMP | c::BPF_JEQ | c::BPF_K, value, jt, jf);
+        program.extend([skip(c::SYS_socket as u32, 0, 7), family, skip(c::AF_UNIX as u32, 0, 4), kind]);
+        program.push(skip((c::SOCK_DGRAM | c::SOCK_CLOEXEC) as u32, 1, 0));
+        program.push(skip((c::SOCK_STREAM | c::SOCK_CLOEXEC | c::SOCK_NONBLOCK) as u32, 0, 1));
+        program.extend([unknown.clone(), load(offset_of!(c::seccomp_data, nr))]);
+    }
     // A later C library may try a syscall that is newer than this program.
     program.extend([skip_unless(c::BPF_JGT, syscalls::Sysno::last().id().cast_unsigned()), unknown]);
     program

@@ -10,6 +10,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+/// The file that names the host's name servers.
+pub const RESOLV_CONF: &str = "/etc/resolv.conf";
+
 /// The smallest buffer of a TCP connection.
 pub(crate) const MIN_TCP_BUFFER_BYTES: usize = 4096;
 

@@ -48,7 +48,7 @@ impl IpNetwork {
             (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
             _ => return false,
         };
-        equal_bits >= self.prefix.into()
+        equal_bits >= u32::from(self.prefix)
     }
 }
 

@@ -47,7 +47,7 @@ mod switch;
 mod wire;
 
 pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
-pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, connection_share};
+pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, RESOLV_CONF, Subnet, connection_share};
 pub use control::{Control, ControlStatus, Directory, OpenConnection, Remote};
 pub use egress::{ClusterAddresses, EgressRule, FrameFilter, IpNetwork, SharedAddresses};
 pub use gateway::dns::Names;
@@ -57,6 +57,3 @@ pub use gateway::translation::Translation;
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};
 pub use switch::{BoundAddresses, StopHandle, Switch, SwitchError, run};
 pub use wire::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, WireError, owner_preamble};
-
-/// The file that names the host's name servers.
-pub const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -27,12 +27,14 @@ use pollux_io::net::{DeviceGrant, serve_devices};
 use pollux_sandbox::{CapabilitySet, Job, Sandbox};
 use pollux_store::StoreUrl;
 use pollux_trust::{ConnectionLimit, Policy, Scope};
-use rustix::process::{Signal, getpid, kill_process};
+use rustix::process::{Signal, getpid, getppid, kill_process};
 use serde::{Deserialize, Serialize};
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,6 +45,8 @@ use std::time::Duration;
 const MAX_CHANNELS: usize = 1024;
 /// How long a process that exits waits for its broker, which may wait for a disk.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All that a broker does for its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -55,6 +59,8 @@ pub(crate) struct Settings {
     pub(crate) history: Option<WriterSettings>,
     /// A directory that the broker removes when it exits.
     pub(crate) temporary_dir: Option<PathBuf>,
+    /// The workload's directory. The broker kills its replica when the daemon has removed that.
+    pub(crate) state_dir: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,7 +87,8 @@ impl Broker {
         let (control, other) = Channel::pair()?;
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").arg("broker").stdin(OwnedFd::from(other)).stdout(Stdio::inherit());
+        let name = if settings.scope == Scope::Gateway { "gateway" } else { settings.workload() };
+        command.arg0("pollux").args(["broker", "--", name]).stdin(OwnedFd::from(other)).stdout(Stdio::inherit());
         command.env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
         // A signal from the terminal must reach only the process, which needs its broker to shut down.
         let child = command.process_group(0).spawn()?;
@@ -179,6 +186,37 @@ impl Settings {
     }
 }
 
+/// A compromised replica can hide from its daemon. It must not use its claims and its name for a later workload.
+struct WorkloadDirectory {
+    path: PathBuf,
+    /// Keeps the number of the inode from being used again.
+    file: File,
+}
+
+impl WorkloadDirectory {
+    fn is_removed(&self) -> bool {
+        match (self.path.metadata(), self.file.metadata()) {
+            (Ok(current), Ok(own)) => current.dev() == own.dev() && current.ino() != own.ino(),
+            // A disk that fails, or is no longer mounted, is no reason to give up a workload.
+            (Err(error), _) => error.kind() == io::ErrorKind::NotFound && self.path.parent().is_some_and(Path::exists),
+            (Ok(_), Err(_)) => false,
+        }
+    }
+
+    /// Waits until `control` has a message or is closed. Returns false if the directory is removed first.
+    fn wait_for(&self, control: &Channel) -> bool {
+        loop {
+            let is_ready = control.is_ready_within(DIRECTORY_CHECK_INTERVAL);
+            if self.is_removed() {
+                return false;
+            }
+            if is_ready {
+                return true;
+            }
+        }
+    }
+}
+
 /// Runs a broker on the control socket that is the standard input, until its process has exited.
 ///
 /// Fails if that is no control socket, or if the broker cannot confine itself.
@@ -190,10 +228,20 @@ pub fn run_broker() -> Result<()> {
     if let Some(sandbox) = settings.sandbox() {
         sandbox.enter().context("cannot confine the broker")?;
     }
+    let replica = getppid();
+    let open = |path: PathBuf| File::open(&path).map(|file| WorkloadDirectory { path, file });
+    let directory = settings.state_dir.clone().map(open).transpose().context("cannot open the workload's directory")?;
     let server = Arc::new(Server::new(settings));
     control.respond(Ok(()), &[])?;
     let limit = ConnectionLimit::new(MAX_CHANNELS);
     loop {
+        if directory.as_ref().is_some_and(|directory| !directory.wait_for(&control)) {
+            // Another parent means that the replica has exited.
+            if let Some(replica) = replica.filter(|replica| getppid() == Some(*replica)) {
+                kill_process(replica, Signal::KILL)?;
+            }
+            anyhow::bail!("the workload's directory was removed");
+        }
         let (service, channel) = match control.accept() {
             Ok(accepted) => accepted,
             // The kernel has dropped the descriptor, for lack of room.

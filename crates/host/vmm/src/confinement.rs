@@ -66,6 +66,7 @@ pub fn confine_gateway(files: GatewayFiles) -> Result<Broker> {
         devices: Vec::new(),
         history: None,
         temporary_dir: None,
+        state_dir: None,
     };
     confine(&settings, &sandbox)
 }
@@ -90,6 +91,7 @@ pub(crate) fn confine_replica(spec: &Spec, host: &HostSettings, role: RoleFiles<
         devices: devices::grants(spec, host),
         history: WriterSettings::new(spec, host),
         temporary_dir: host.temporary_dir.clone(),
+        state_dir: host.state_dir.clone(),
     };
     confine(&settings, &replica_sandbox(spec, host))
 }

@@ -31,25 +31,25 @@ fn check_image(name: &ImageName) -> Check {
 }
 
 /// Runs a native workload, which needs seccomp and an x86-64 CPU.
-fn check_sandbox() -> Check {
+fn check_native() -> Check {
     let name = format!("doctor-{}", std::process::id());
     let args = ["run", "--name", &name, "--memory", "64M", "--", "true"];
     let output = crate::program::command().args(args).stdin(Stdio::null()).output();
     let cause = match output {
-        Ok(output) if output.status.success() => return passed("sandbox", "seccomp works, and a native workload runs"),
+        Ok(output) if output.status.success() => return passed("native", "seccomp works, and a native workload runs"),
         Ok(output) => {
             String::from_utf8_lossy(&output.stderr).lines().next().map_or_else(|| output.status.to_string(), Into::into)
         }
         Err(error) => error.to_string(),
     };
     let hint = "native workloads need an x86-64 CPU, Linux 5.9 or later, and seccomp";
-    failed("sandbox", CheckResult::Error, format!("a native workload does not run: {cause}"), hint)
+    failed("native", CheckResult::Error, format!("a native workload does not run: {cause}"), hint)
 }
 
 pub fn run(args: &DoctorArgs, global: &GlobalArgs) -> Result<u8> {
     let mut checks = Vec::new();
     if global.remote.is_none() {
-        checks.extend(check_host(&global.host_state_dir()).into_iter().chain([check_sandbox()]));
+        checks.extend(check_host(&global.host_state_dir()).into_iter().chain([check_native()]));
     }
     checks.extend(args.image.iter().map(check_image));
     let is_in_cluster = global.remote.is_some() || global.find_config()?.is_some();

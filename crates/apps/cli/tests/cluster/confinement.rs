@@ -109,6 +109,7 @@ fn compromised_replica_and_gateway_gain_nothing() {
     let other_daemon =
         HostDir(target.cluster.host_dir(1)).read_config().unwrap().expect("the host is a member").address;
     for process in [target.replica("db"), target.replica("vm"), target.gateway()] {
+        assert!(!read(&process.log).contains("the sandbox has refused"), "{}", read(&process.log));
         for (attempt, is_prevented) in target.attempts(&process) {
             assert!(!(is_prevented && target.succeeds(&process, &attempt)), "{}: {attempt}", process.log.display());
         }
@@ -126,6 +127,17 @@ fn compromised_replica_and_gateway_gain_nothing() {
         }
     }
     assert!(target.succeeds(&target.replica("db"), "claims db"));
+    // `other` has a link to the same file.
+    assert!(!target.succeeds(&target.replica("db"), &format!("write {}", target.path("vms/db/rootfs.tar").display())));
+
+    // A replica that has made its daemon believe in its death does not outlive its workload.
+    let hidden = target.replica("db").pid;
+    signal_process(hidden, Signal::STOP);
+    for name in ["vms/db/lock", "run/db.sock"] {
+        std::fs::remove_file(target.path(name)).expect("remove the file");
+    }
+    target.cluster.run_ok(0, &["rm", "--force", "db"]);
+    eventually("the replica is killed", || (!Path::new(&format!("/proc/{hidden}")).exists()).then_some(()));
 
     // A replica needs no daemon to take over, but it cannot be without its broker.
     let primary = super::gateway::primary_of(&target.cluster, "vm");

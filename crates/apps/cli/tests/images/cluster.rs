@@ -90,7 +90,8 @@ fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
     assert!(user.run_with(cluster.command(0), "run -d vm:1").status.success());
     let [_, backup] = cluster.wait_for_primary_and_backup();
     let path = cluster.host_dir(backup).join("vms/vm/rootfs.tar");
-    let root = eventually("the host has fetched the image", || std::fs::File::options().write(true).open(&path).ok());
+    eventually("the host has fetched the image", || make_writable(&path).ok());
+    let root = std::fs::File::options().write(true).open(&path).expect("open the image");
     std::os::unix::fs::FileExt::write_all_at(&root, b"damage", 2 << 20).expect("damage the image");
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(backup, Signal::KILL));
     let log = std::fs::read_to_string(cluster.host_dir(backup).join("vms/vm/log.1")).expect("read the log");
@@ -112,8 +113,13 @@ fn start_replaces_a_damaged_image_with_that_of_another_host() {
     assert!(std::fs::read(&path).expect("read the image") == intact, "the workload has started from a damaged image");
 }
 
+fn make_writable(path: &std::path::Path) -> std::io::Result<()> {
+    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+}
+
 /// Changes a file as a failing disk does, without changing its time of modification.
 pub(super) fn damage_silently(path: &std::path::Path, offset: u64) {
+    make_writable(path).expect("change the mode");
     let file = std::fs::File::options().write(true).open(path).expect("open the file");
     let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("read the time");
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", offset).expect("damage the file");

@@ -84,7 +84,7 @@ impl WorkloadRecord {
 impl ReplicaProcess {
     /// The host's own copy of the record that the directory belongs to.
     pub(crate) fn saved_record(&self) -> Option<WorkloadRecord> {
-        let bytes = fs::read(self.directory().join(RECORD_FILE)).ok()?;
+        let bytes = self.read_file(RECORD_FILE).ok()?;
         let mut lines = bytes.split(|byte| *byte == b'\n');
         let json = lines.next()?;
         let tag = lines.next()?;
@@ -454,20 +454,23 @@ pub(crate) fn request(
     Ok(reader.take(bytes))
 }
 
-/// Copies a shared file from the first of the daemons at `sources` that has it with this `digest`, if one is given. A
+/// Copies a shared file of `record` from the first of the daemons at `sources` that has it with the right digest. A
 /// partial file is never visible.
 pub(crate) fn fetch(
     dir: &HostDir,
     sources: &[String],
     name: &WorkloadName,
+    record: &WorkloadRecord,
     file: &Path,
     bytes: u64,
-    digest: Option<&str>,
 ) -> io::Result<()> {
+    let digest = record.all_digests().get(&file.to_path_buf()).map(|digest| digest.as_str());
+    let staging = dir.create_staging_dir()?;
+    let staged = staging.path().join(file);
     let mut result = Err(io::Error::other("no other host is up"));
     for from in sources {
         result = request(dir, from, name, file, bytes).and_then(|reader| {
-            pollux_fs::replace_with(&dir.replica(name).directory().join(file), 0o600, |copy| {
+            pollux_fs::replace_with(&staged, 0o600, |copy| {
                 let found = copy_with_digest(reader, &mut *copy)?;
                 let is_intact = copy.metadata()?.len() == bytes && digest.is_none_or(|digest| digest == found);
                 if !is_intact {
@@ -483,7 +486,11 @@ pub(crate) fn fetch(
             break;
         }
     }
-    result
+    result?;
+    dir.add_images(record, staging.path());
+    let target = dir.replica(name).directory().join(file);
+    fs::rename(staged, &target)?;
+    pollux_fs::sync_parent(&target)
 }
 
 #[cfg(test)]

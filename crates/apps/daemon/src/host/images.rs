@@ -2,7 +2,8 @@
 //! host has, or has had recently.
 //!
 //! A workload's directory has a hard link to the store's file. Workloads with the same image therefore share its disk
-//! space, a host fetches an image once, and the link count tells whether an image is in use.
+//! space, a host fetches an image once, and the link count tells whether an image is in use. A replica can
+//! write to its directory, so the store's files are read-only, and it takes none that a replica could have opened.
 //!
 //! Invariant: the store is only a cache. A workload never depends on a name in it, so every failure here is ignored.
 //! The exception is `images/runners/`, which `pollux_native::runner` describes.
@@ -12,7 +13,7 @@ use crate::host::space::HostSpace;
 use crate::store::records::WorkloadRecord;
 use pollux_vmm::error_line;
 use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -61,12 +62,14 @@ impl HostDir {
         digest.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| self.images().join(digest))
     }
 
-    /// Adds the images of `record` that its `directory` has and the store lacks.
+    /// Adds the images of `record` that the staging `directory` has and the store lacks.
     pub(crate) fn add_images(&self, record: &WorkloadRecord, directory: &Path) {
         for file in record.digests.keys().filter(|file| record.has_file(directory, file)) {
             if let Some(stored) = self.stored_path(record, file).filter(|stored| !stored.exists()) {
                 let _ = DirBuilder::new().mode(0o700).create(self.images());
-                let _ = fs::hard_link(directory.join(file), stored);
+                let path = directory.join(file);
+                let _ = fs::set_permissions(&path, PermissionsExt::from_mode(0o400))
+                    .and_then(|()| fs::hard_link(path, stored));
             }
         }
     }
@@ -161,6 +164,8 @@ mod tests {
         dir.add_images(&record, &copy);
         assert!(link(&empty));
         fs::remove_file(empty.join("root")).expect("remove the link");
+        assert!(copy.join("root").metadata().expect("the image exists").permissions().readonly());
+        fs::set_permissions(copy.join("root"), PermissionsExt::from_mode(0o600)).expect("make the image writable");
         fs::write(copy.join("root"), "IMAGE").expect("damage the stored image");
         assert!(!link(&first));
         dir.add_images(&record, &first);

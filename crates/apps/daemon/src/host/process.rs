@@ -22,7 +22,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -34,6 +34,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// A process that does not listen this long after its start counts as hung.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Several times the largest record of a workload.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The content of the file `last`, which describes the newest process that was started here.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -96,8 +99,15 @@ impl ReplicaProcess {
         &self.socket
     }
 
+    /// Reads the start of a file. The replica can make it as long as it likes.
+    pub(super) fn read_file(&self, file: &str) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        File::open(self.directory.join(file))?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
     pub(crate) fn read_json<T: DeserializeOwned + Default>(&self, file: &str) -> T {
-        serde_json::from_slice(&fs::read(self.directory.join(file)).unwrap_or_default()).unwrap_or_default()
+        serde_json::from_slice(&self.read_file(file).unwrap_or_default()).unwrap_or_default()
     }
 
     pub(crate) fn write_json(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
@@ -106,8 +116,13 @@ impl ReplicaProcess {
 
     /// The last `bytes` bytes of the newest process's log.
     pub(crate) fn log_tail(&self, bytes: usize) -> Vec<u8> {
-        let mut log = fs::read(self.directory.join("log")).unwrap_or_default();
-        log.split_off(log.len().saturating_sub(bytes))
+        let read_tail = |mut log: File| {
+            let start = log.metadata()?.len().saturating_sub(bytes as u64);
+            log.seek(SeekFrom::Start(start))?;
+            let mut tail = Vec::new();
+            log.take(bytes as u64).read_to_end(&mut tail).map(|_| tail)
+        };
+        File::open(self.directory.join("log")).and_then(read_tail).unwrap_or_default()
     }
 
     /// Takes the lock, unless a process holds it.

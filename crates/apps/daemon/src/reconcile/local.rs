@@ -1,7 +1,6 @@
 //! What the daemon knows about each workload that has a directory on this host. It is refreshed when a watch reports a
 //! change, when the workload's record changes, and twice a minute.
 
-use crate::host::config::HostDir;
 use crate::host::files::{self, CommitCache};
 use crate::host::process::ReplicaProcess;
 use crate::reconcile::Daemon;
@@ -102,7 +101,7 @@ impl LocalReplica {
     }
 
     /// Reads the directory and asks the process.
-    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, records: &ClusterRecords) {
+    fn observe(&mut self, process: &ReplicaProcess, records: &ClusterRecords) {
         let record = records.known_workload(process.name()).map(|record| &**record);
         self.saved = process.saved_record();
         (self.report, self.status) = process.observe();
@@ -142,7 +141,6 @@ impl LocalReplica {
             return self.missing_files.clear();
         };
         process.remove_old_run_logs(record);
-        dir.add_images(record, process.directory());
         self.missing_files = record.shared_files();
         self.missing_files.retain(|(file, bytes)| {
             !process.directory().join(file).metadata().is_ok_and(|metadata| metadata.len() == *bytes)
@@ -192,7 +190,7 @@ impl<S: Store> Daemon<S> {
         let records = &self.records;
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
-                let observe = move || local.observe(dir, &dir.replica(name), records);
+                let observe = move || local.observe(&dir.replica(name), records);
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
                     tracing::warn!(workload = %name, error = %error_line(&error), "cannot observe a replica");
                 }
@@ -323,7 +321,7 @@ impl<S: Store> Daemon<S> {
                 for (file, bytes) in missing {
                     let digest = record.all_digests().get(&file).map(|digest| digest.as_str());
                     if !dir.link_image(&record, dir.replica(&workload).directory(), &file)
-                        && let Err(error) = files::fetch(&dir, &sources, &workload, &file, bytes, digest)
+                        && let Err(error) = files::fetch(&dir, &sources, &workload, &record, &file, bytes)
                     {
                         if digest.is_some() && !has_failed.swap(true, Ordering::AcqRel) {
                             let error = error_line(&error);

@@ -202,6 +202,7 @@ impl<S: Store> Handler<S> {
             let is_missing = staged.join(file).exists() && !old.has_file(process.directory(), file);
             !old.digests.contains_key(file) && staged.join(file).exists() || may_be_lost && is_missing
         };
+        self.dir.add_images(new, staged);
         for file in new.digests.keys().filter(|file| is_needed(file)) {
             self.shared.locks.directories().prepare(old, None)?;
             self.dir.link_image(new, staged, file);

@@ -398,6 +398,7 @@ impl<S: Store> Handler<S> {
             let _space = self.shared.space.reserve(SpaceRequest::new(disks.outstanding_bytes), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
+            self.dir.add_images(&record, staged.path());
             self.shared.locks.directories().prepare(&record, Some(staged.path())).map_err(io_error)?;
             // On a store error the record may still have been created, so the files must stay.
             if records::create_or_replace_removed(&mut self.store, &self.key, &record)? {

@@ -10,6 +10,7 @@ use crate::socket;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,7 @@ pub(crate) enum Request {
     Connect { path: PathBuf, timeout: Duration },
     Open(PathBuf),
     OpenOutput(PathBuf),
+    Resolve(String),
 }
 
 /// A socket to which a process may connect.
@@ -76,6 +78,9 @@ impl AllowedPaths {
     /// Serves one request. Fails as described at [`Channel`].
     pub fn serve(&self, channel: &Channel) -> io::Result<()> {
         let (request, _) = channel.receive()?;
+        if let Request::Resolve(address) = &request {
+            return channel.respond(resolve(address), &[]);
+        }
         match self.perform(&request) {
             Ok(descriptor) => channel.respond(Ok(()), descriptor.as_slice()),
             Err(error) => channel.respond(Err::<(), _>(error), &[]),
@@ -111,6 +116,17 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     io::Read::read_to_end(&mut open(path)?, &mut bytes)?;
     Ok(bytes)
+}
+
+/// Returns the addresses of `HOST:PORT`. The resolver reads files that the host may replace, and uses Unix sockets.
+///
+/// Fails as `getaddrinfo(3)` does.
+pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    if is_installed() && address.parse::<SocketAddr>().is_err() {
+        let (addresses, _) = Channel::open(Service::Files)?.call(&Request::Resolve(address.into()))?;
+        return Ok(addresses);
+    }
+    address.to_socket_addrs().map(Vec::from_iter)
 }
 
 /// Opens a file for writing, without truncating it. A regular file is also readable, and is created with mode 0600 if it

@@ -122,7 +122,7 @@ impl Gateway {
         let mut name_servers = match config.dns_upstream {
             _ if !config.nat => NameServers::fixed(Vec::new(), now),
             Some(server) => NameServers::fixed(vec![server], now),
-            None => NameServers::from_file(crate::RESOLV_CONF.into(), now),
+            None => NameServers::from_file(crate::config::RESOLV_CONF.into(), now),
         };
         let has_upstream = !name_servers.in_order(now).is_empty();
         let dns = if has_upstream || config.cluster_address.is_some() { config.dns } else { None };

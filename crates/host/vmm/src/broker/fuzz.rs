@@ -14,6 +14,10 @@ use std::path::Path;
 /// # Panics
 /// If the broker hands out a descriptor or the host's key, or writes a claim of the workload `web`.
 pub fn check_request(directory: &Path, bytes: &[u8]) {
+    // That request would send DNS queries.
+    if serde_json::from_slice::<serde_json::Value>(bytes).is_ok_and(|request| request.get("Resolve").is_some()) {
+        return;
+    }
     let policy = Policy::default();
     let url = StoreUrl::Directory(directory.join("store"));
     std::fs::create_dir_all(directory).expect("create the directory");
@@ -28,6 +32,7 @@ pub fn check_request(directory: &Path, bytes: &[u8]) {
         devices: Vec::new(),
         history: None,
         temporary_dir: None,
+        state_dir: None,
     });
     for service in [Service::Files, Service::Trust, Service::Store, Service::Device, Service::History] {
         let (replica, broker) = Channel::pair().expect("create a channel");
