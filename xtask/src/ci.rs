@@ -22,8 +22,8 @@ enum Action {
     Shell(&'static str),
     /// Like `Shell`. The `test result` lines are printed again at the end of the run.
     Tests(&'static str),
-    /// Like `Tests`, for the targets that `cargo quick-test` omits.
-    OtherTests,
+    /// Like `Tests`, for [`SLOW_TESTS`]. They use the release build if the run has made one.
+    SlowTests,
     /// Shell commands that run one after another beside the later steps, on CPU time that those leave. Their output
     /// and their failures are ignored, so a later step must repeat each of them.
     Background(&'static [&'static str]),
@@ -60,7 +60,7 @@ const STEPS: &[Step] = &[
     full("workflows", "the hosted workflows are valid", Action::Shell(".ci/tool actionlint")),
     full("book", "the documentation builds, and its links work", Action::Function(book)),
     full("isa", "the bare-metal tests pass on QEMU", Action::Shell("sh guests/isa-tests/run-qemu.sh")),
-    full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
+    full("release", "the release binary builds, installs and has no fault hooks", Action::Shell(RELEASE)),
     full("package", "the packages build, and lintian and Helm find no error", Action::Function(package)),
     full(
         "kubernetes",
@@ -70,14 +70,16 @@ const STEPS: &[Step] = &[
     full("demo", "the demo with the release build", Action::Shell("target/release/pollux demo --no-fallback")),
     full("guides", "the commands of the tutorial and the how-to guides", Action::Function(guides)),
     before_commit("pure", "the pure crates compile without a standard library", Action::Function(crate::pure::run)),
-    before_commit("tests", "the README's tests", Action::Tests("cargo quick-test")),
-    full("debug-demo", "the README's demo", Action::Shell("cargo demo --no-fallback --failovers 2")),
-    before_commit("other-tests", "the rest of `cargo test --workspace`", Action::OtherTests),
+    before_commit("tests", "the README's tests", Action::Tests("cargo test")),
+    full("debug-demo", "the README's demo", Action::Shell("cargo run -- demo --no-fallback --failovers 2")),
+    full("shared-build", "the demo and each crate's tests reuse that build", Action::Function(check_shared_build)),
+    before_commit("slow-tests", "the end-to-end tests, and those of the tools", Action::SlowTests),
     full("ignored", "tests that need tools, root or Debian packages", Action::Shell(IGNORED_TESTS)),
     full("seeds", "100 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults in a cluster, from a fresh seed", Action::Shell(CHAOS)),
     full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
     before_commit("lints", "lints", Action::Shell(LINTS)),
+    full("doc", "`cargo doc` has no warning", Action::Shell(DOC)),
     full("fuzz-targets", "the fuzz targets compile", Action::Shell(FUZZ_TARGETS)),
     full("counts", "a protected request costs no more than recorded", Action::Shell(COUNTS)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
@@ -87,13 +89,24 @@ const TOOLS: &str = "
     sh .ci/install-tools
     . .ci/kubernetes.sh";
 
+/// Makes the clusters of the end-to-end tests run the release build.
+const USE_RELEASE: &str = "export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"";
+
+const SLOW_TESTS: &str = "
+    cargo test --test end_to_end
+    cargo test -p pollux-lab -p pollux-tests -p xtask";
+
 const IGNORED_TESTS: &str = "
     . .ci/kubernetes.sh
     export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"
-    cargo test --workspace --tests -- --ignored --skip soak";
+    cargo test --workspace --lib --bins --test '*' -- --ignored --skip soak";
 
-/// In a directory of its own, it can run while the tests do.
-const LINTS: &str = "cargo clippy --workspace --all-targets --target-dir target/lints -- -D warnings";
+/// In a directory of its own, it can run while the tests do. `--all-targets` omits the end-to-end tests.
+const LINTS: &str = "
+    cargo clippy --workspace --all-targets --target-dir target/lints -- -D warnings
+    cargo clippy --workspace --test end_to_end --target-dir target/lints -- -D warnings";
+
+const DOC: &str = "RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --target-dir target/lints";
 
 const FUZZ_TARGETS: &str =
     "cargo check --manifest-path fuzz/Cargo.toml --all-targets --no-default-features --target-dir target/lints";
@@ -102,11 +115,19 @@ const FUZZ_TARGETS: &str =
 const COUNTS: &str = "target/debug/pollux-lab --pollux target/release/pollux \
     bench --out target/counts counts --check docs/data/request-counts.json";
 
-/// The upgrade test among the ignored tests repeats the second one.
-const DEBUG_BUILDS: [&str; 4] = ["cargo test --workspace --no-run", ".ci/base-build", LINTS, FUZZ_TARGETS];
+/// The upgrade test among the ignored tests repeats the third one.
+const DEBUG_BUILDS: [&str; 6] = [
+    "cargo test --workspace --no-run",
+    "cargo test --test end_to_end --no-run",
+    ".ci/base-build",
+    LINTS,
+    DOC,
+    FUZZ_TARGETS,
+];
 
 const RELEASE: &str = "
-    cargo build --release
+    cargo build --release -p pollux
+    cargo install --locked --force --path crates/apps/cli --root target/install
     hooks=$(grep -aoE 'POLLUX_[A-Z]+_FAULT' target/release/pollux || true)
     [ -z \"$hooks\" ] || { echo \"the release binary contains fault hooks: $hooks\"; exit 1; }";
 
@@ -115,7 +136,7 @@ const PACKAGE_LINTS: &str = "
     . .ci/kubernetes.sh
     helm lint --kube-version 1.34.0 target/package/*-chart.tgz";
 
-/// This step and the next two use the `pollux-lab` that `other-tests` has built. `.ci/lab` would compile for minutes.
+/// This step and the next two use the `pollux-lab` that `slow-tests` has built. `.ci/lab` would compile for minutes.
 const SEEDS: &str = "
     from=$(( $(od -An -N4 -tu4 /dev/urandom) % 1073741824 ))
     echo \"repeat with: .ci/lab simulate --seeds 100 --from $from\"
@@ -155,8 +176,9 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
         let result = match step.action {
             Action::Function(function) => function(root),
             Action::Shell(script) => shell(root, script, None),
+            Action::SlowTests if all => shell(root, &format!("{USE_RELEASE}{SLOW_TESTS}"), Some(&mut summaries)),
+            Action::SlowTests => shell(root, SLOW_TESTS, Some(&mut summaries)),
             Action::Tests(script) => shell(root, script, Some(&mut summaries)),
-            Action::OtherTests => shell(root, &other_tests(root, all)?, Some(&mut summaries)),
             Action::Background(commands) => {
                 jobs.push(BackgroundJob::start(root, commands)?);
                 Ok(())
@@ -173,27 +195,25 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the script of [`Action::OtherTests`]. It finds the targets itself, so that no new one is forgotten. No crate has
-/// a documentation test.
-fn other_tests(root: &Path, has_release_build: bool) -> Result<String> {
-    let config: toml::Table = toml::from_str(&std::fs::read_to_string(root.join(".cargo/config.toml"))?)?;
-    let quick: Vec<String> = config["alias"]["quick-test"].clone().try_into()?;
+/// Checks that after `cargo test`, neither `cargo run` nor the tests of a single crate compile anything.
+fn check_shared_build(root: &Path) -> Result<()> {
     let metadata = crate::package::cargo_output(root, "metadata --no-deps --format-version 1")?;
     let metadata: serde_json::Value = serde_json::from_str(&metadata)?;
-    let mut script = String::new();
-    if has_release_build {
-        script += "export POLLUX_TEST_RELEASE=\"$PWD/target/release/pollux\"\n";
+    let members = metadata["workspace_default_members"].as_array().context("cargo has listed no packages")?;
+    let mut commands = vec!["run -- --version".to_owned()];
+    for member in members {
+        commands.push(format!("test --no-run -p {}", member.as_str().context("a package has no ID")?));
     }
-    script += "cargo test --workspace --bins";
-    for package in metadata["packages"].as_array().context("cargo has listed no packages")? {
-        for target in package["targets"].as_array().context("a package has no targets")? {
-            let flag = format!("--test={}", target["name"].as_str().context("a target has no name")?);
-            if target["kind"][0] == "test" && target["test"] == true && !quick.contains(&flag) {
-                script += &format!(" {flag}");
-            }
-        }
+    for command in commands {
+        let output = cargo_command(root).args(command.splitn(4, ' ')).output()?;
+        let log = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success() && !log.contains("Compiling"),
+            "`cargo {command}` does not reuse the build of `cargo test`:\n{log}\
+             hint: run `.ci/tool cargo-hakari hakari generate`; a new crate needs the dev-dependency pollux-workspace-hack"
+        );
     }
-    Ok(script)
+    Ok(())
 }
 
 /// Builds the documentation, and checks the links and anchors of all Markdown files.
@@ -207,7 +227,7 @@ fn package(root: &Path) -> Result<()> {
 }
 
 fn guides(root: &Path) -> Result<()> {
-    shell(root, "cargo build --release", None)?;
+    shell(root, "cargo build --release -p pollux", None)?;
     crate::follow::run(root, &[])
 }
 
@@ -309,13 +329,6 @@ mod tests {
         drop(job);
         // The FIFO ends only when `sleep` has exited.
         assert!(lines.all(|line| line.is_ok()));
-    }
-
-    #[test]
-    fn other_tests_are_those_that_the_readme_omits() {
-        let script = other_tests(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), false).expect("list the targets");
-        assert!(script.contains("--test=end_to_end"), "{script}");
-        assert!(!script.contains("--test=guarantees") && !script.contains("--test=demo"), "{script}");
     }
 
     #[test]

@@ -164,7 +164,7 @@ pub(crate) fn build_image(root: &Path) -> Result<()> {
 pub(crate) fn run(root: &Path) -> Result<()> {
     shell(root, "rm -rf target/package", None)?;
     build_image(root)?;
-    shell(root, "cargo build --release --locked", None)?;
+    shell(root, "cargo build --release -p pollux --locked", None)?;
     let crates = linked_crates(root, "--package pollux")?;
     let out = root.join("target/package");
     std::fs::write(out.join("sbom.cdx.json"), serde_json::to_vec_pretty(&sbom(&crates))?)?;

@@ -70,20 +70,20 @@ const STEPS: &[Step] = &[
     ("tests-other", ".ci/soak-tests other"),
     (
         "tests-seeds",
-        "POLLUX_JIT_SEEDS=160 POLLUX_VOLUME_SEEDS=20 POLLUX_GUESTS=60 cargo test --workspace --tests -- \
+        "POLLUX_JIT_SEEDS=160 POLLUX_VOLUME_SEEDS=20 POLLUX_GUESTS=60 cargo test --workspace --lib --bins --test '*' -- \
          random::jit_ volume_is_crash_consistent random_syscalls_never_panic_or_hang",
     ),
     ("matrix", ".ci/soak-tests matrix"),
     ("idle", "POLLUX_TEST_TIME_SCALE=400 RUST_TEST_NOCAPTURE=1 .ci/soak-tests idle"),
     (
         "faults",
-        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --workspace --tests faults:: -- --include-ignored",
+        "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test --test end_to_end faults:: -- --include-ignored",
     ),
     ("debian", "POLLUX_FAULT_ROUNDS=10 .ci/soak-tests debian"),
     ("demo-vm", "cargo run --release -- demo --vm --no-fallback"),
     ("package", "cargo xtask package; tests/package/check.sh"),
-    ("examples", "cargo build --release; cargo xtask follow examples/*/README.md"),
-    ("volumes-of-rc1", "cargo build --release; tests/package/from-rc1.sh"),
+    ("examples", "cargo build --release -p pollux; cargo xtask follow examples/*/README.md"),
+    ("volumes-of-rc1", "cargo build --release -p pollux; tests/package/from-rc1.sh"),
     ("separate-kernels", "cargo xtask package; tests/package/separate-kernels.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test"),
     ("kubernetes-power-offs", "cargo xtask package image; .ci/rig power-offs 50"),

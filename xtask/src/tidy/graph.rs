@@ -14,6 +14,8 @@ const PAGE: &str = "docs/internals/layout.md";
 /// Crates that are not part of the product, and may depend on any crate.
 const EXEMPT: [&str; 2] = ["tests", "xtask"];
 
+/// The generated crate that unifies features.
+const WORKSPACE_HACK: &str = "pollux-workspace-hack";
 /// The directories below `crates/`, from the lowest layer to the highest.
 const LAYERS: [&str; 6] = ["core", "base", "machines", "host", "apps", "dev"];
 
@@ -45,12 +47,20 @@ pub(crate) struct Dependency {
     pub(crate) kind: Option<String>,
 }
 
-/// Runs `cargo metadata`.
+/// Runs `cargo metadata`, and leaves out the dependencies that only turn features on.
 pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
     let mut command = crate::ci::cargo_command(root);
     let output = command.args(["metadata", "--format-version", "1", "--no-deps"]).output()?;
     ensure!(output.status.success(), "cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).context("cannot parse the output of cargo metadata")
+    let mut metadata: Metadata =
+        serde_json::from_slice(&output.stdout).context("cannot parse the output of cargo metadata")?;
+    metadata.packages.retain(|package| package.name != WORKSPACE_HACK);
+    for package in &mut metadata.packages {
+        let is_for_features =
+            |dependency: &Dependency| dependency.name == WORKSPACE_HACK || dependency.name == package.name;
+        package.dependencies.retain(|dependency| dependency.kind.is_none() || !is_for_features(dependency));
+    }
+    Ok(metadata)
 }
 
 /// Finds undocumented edges, stale edges and cycles.

@@ -41,7 +41,6 @@ mod webhook;
 
 pub use host::config::{Config, HostDir, HostMount, NetworkConfig};
 pub use host::members::{fetch_membership, trust_members};
-#[cfg(feature = "openapi")]
 pub use http::openapi_document;
 pub use reconcile::health::check_health;
 pub use requests::doctor;

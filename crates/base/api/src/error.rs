@@ -5,8 +5,7 @@ use std::fmt;
 use std::io::ErrorKind;
 
 /// The class of an error. Programs match codes; messages may change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
     /// A flag or argument is unknown, invalid, or conflicts with another.
@@ -77,8 +76,7 @@ impl fmt::Display for ErrorCode {
 }
 
 /// An error with a code, a message of the form `cannot VERB OBJECT: cause`, and what to do about it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Error {
     pub code: ErrorCode,
     pub message: String,

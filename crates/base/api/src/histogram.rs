@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 const FIRST_BOUND_LOG2: u32 = 15;
 
 /// Counts durations in buckets whose upper bounds double from 33 µs to 8.6 s. The last bucket has no bound.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Histogram {
     /// The number of samples in each bucket; not cumulative.
     pub counts: [u64; 20],

@@ -15,7 +15,6 @@ mod launch;
 mod management;
 pub mod paths;
 mod request;
-#[cfg(feature = "openapi")]
 mod schema;
 pub mod server;
 pub mod shared_port;

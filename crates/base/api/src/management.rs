@@ -9,8 +9,7 @@ use std::net::SocketAddr;
 
 /// The progress of a request that the cluster has accepted. Only the daemon that has accepted the request knows its
 /// job, and only until it exits. The cluster carries out the request in any case.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Job {
     pub id: u64,
     /// What was requested, as a verb such as `switch over`.
@@ -31,8 +30,7 @@ pub struct Job {
 }
 
 /// The state of a job. All but `running` are final, except that a failed migration can still be cancelled.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobState {
     Running,
@@ -43,8 +41,7 @@ pub enum JobState {
 }
 
 /// The result of replacing a specification.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Applied {
     pub changes: Vec<Change>,
     /// `null` for a dry run, and if nothing has changed.
@@ -52,8 +49,7 @@ pub struct Applied {
 }
 
 /// A key whose value differs between two specifications.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Change {
     /// The dotted path of the key.
     pub key: String,
@@ -64,8 +60,7 @@ pub struct Change {
 }
 
 /// The protection that a workload is to have.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProtectionRequest {
     pub enabled: bool,
@@ -74,8 +69,7 @@ pub struct ProtectionRequest {
 }
 
 /// The copy of a workload's disks from which it is to continue.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryRequest {
     pub from: HostName,
@@ -84,8 +78,7 @@ pub struct RecoveryRequest {
 }
 
 /// The members of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostList {
     /// The host that has responded.
     pub local: HostName,
@@ -97,8 +90,7 @@ pub struct HostList {
 }
 
 /// What would happen if a host failed now. Each list has names of workloads.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostLoss {
     /// A backup would take over.
     pub fails_over: Vec<String>,
@@ -113,8 +105,9 @@ pub struct HostLoss {
 }
 
 /// What a token allows.
-#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(
+    clap::ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum TokenRole {
     /// Read states, events, metrics and the workloads' output
@@ -124,8 +117,7 @@ pub enum TokenRole {
 }
 
 /// A token of the HTTP API, without its secret.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenInfo {
     /// Unique in the cluster, and shown in the audit log. Letters, digits, `-`, `_` and `.`.
@@ -137,20 +129,18 @@ pub struct TokenInfo {
 }
 
 /// A token that has just been created.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NewToken {
     /// The value for `Authorization: Bearer`. The cluster keeps only its digest.
     pub token: String,
 }
 
 /// Where and how a daemon serves the HTTP API on TCP.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ListenerSettings {
     /// `IP:PORT`. With port 0, a free port is chosen once.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub address: SocketAddr,
     /// DNS names or IP addresses by which clients reach the host. The first is used in its URL.
     #[serde(default)]
@@ -160,8 +150,7 @@ pub struct ListenerSettings {
 }
 
 /// A certificate chain and its private key, both as PEM text (RFC 7468).
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Certificate {
     pub chain: String,
@@ -169,8 +158,7 @@ pub struct Certificate {
 }
 
 /// How clients reach a daemon on TCP.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ListenerInfo {
     /// `null` if the daemon serves only its Unix socket.
     pub url: Option<String>,
@@ -179,8 +167,7 @@ pub struct ListenerInfo {
 }
 
 /// Where the cluster's store is, and what a forced move would leave behind.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StoreInfo {
     pub url: String,
     /// The host that serves the store, if it is built in.
@@ -194,8 +181,7 @@ pub struct StoreInfo {
 }
 
 /// A request to move the cluster's store.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StoreMoveRequest {
     /// The name of a host, an absolute directory, `witness:HOST:PORT` or `etcd:HOST:PORT,...`. The default is this host,
@@ -208,8 +194,7 @@ pub struct StoreMoveRequest {
 }
 
 /// Where the cluster posts its events.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookSettings {
     /// `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH][?QUERY]`, of at most 2,048 bytes. It cannot be read again.
@@ -217,8 +202,7 @@ pub struct WebhookSettings {
 }
 
 /// The cluster's webhook, without the parts of its URL that may be secret.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WebhookInfo {
     /// `SCHEME://HOST[:PORT]` of the URL.
     pub origin: String,

@@ -59,8 +59,7 @@ pub enum Request {
 }
 
 /// One of a workload's two replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
     /// The replica that runs the workload.
@@ -87,8 +86,7 @@ pub enum Task {
 }
 
 /// A request that a replica serves. The response is [`Response::Ok`] unless stated otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ReplicaRequest {
     /// Returns [`Response::Status`].
@@ -241,8 +239,7 @@ pub enum ReplicaRequest {
 }
 
 /// What to do with a container. Its first process gets its stop signal, and is killed after `stop-timeout`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainerAction {
     /// Starts it unless it runs, regardless of its dependencies.
@@ -254,8 +251,7 @@ pub enum ContainerAction {
 
 /// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
 /// workload's first process.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ExecRequest {
     pub command: Vec<String>,
     /// Additional `NAME=VALUE` entries.
@@ -274,8 +270,7 @@ pub struct ExecRequest {
 }
 
 /// The size of a terminal in characters.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WindowSize {
     pub rows: u16,
     pub columns: u16,

@@ -14,8 +14,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 /// A workload as its cluster sees it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WorkloadInfo {
     pub name: String,
     pub kind: MachineKind,
@@ -36,7 +35,7 @@ pub struct WorkloadInfo {
     /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
     /// The floating address, or else the address on the cluster network.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
@@ -101,8 +100,7 @@ impl WorkloadInfo {
 }
 
 /// A copy of a workload's disks on one host.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopyInfo {
     pub host: HostName,
     /// Whether the host is up. Otherwise this is what it has reported last.
@@ -118,8 +116,7 @@ pub struct CopyInfo {
 }
 
 /// One result of `pollux doctor`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Check {
     /// What was checked, such as `kernel`.
     pub name: String,
@@ -129,8 +126,7 @@ pub struct Check {
 }
 
 /// The severity of a [`Check`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckResult {
     Ok,
@@ -141,8 +137,7 @@ pub enum CheckResult {
 }
 
 /// A member of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostInfo {
     pub name: HostName,
     /// `IP:PORT` of its daemon.
@@ -169,7 +164,7 @@ pub struct HostInfo {
     pub joining: Vec<String>,
     /// The only address on which it publishes ports, if it does not use all.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub publish_address: Option<std::net::IpAddr>,
     pub if_lost: HostLoss,
     /// Where its daemon serves the HTTP API and the dashboard, or did when it was last up.
@@ -189,8 +184,7 @@ impl HostInfo {
 }
 
 /// The TCP connections whose sockets a host's gateway has. They end when that host goes down.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HostConnections {
     /// False once the gateway has learned of a drain. `None` if the host runs no gateway.
     pub accepts_clients: Option<bool>,
@@ -203,8 +197,7 @@ pub struct HostConnections {
 }
 
 /// The connections of one workload with one client or server.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ConnectionGroup {
     pub workload: String,
     /// Whether the workload has opened them.
@@ -217,8 +210,7 @@ pub struct ConnectionGroup {
 }
 
 /// Whether a host accepts replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum HostState {
     Up,
@@ -232,8 +224,7 @@ pub enum HostState {
 }
 
 /// An event with its position in the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoggedEvent {
     /// Counts from 1 without gaps.
     pub number: u64,
@@ -248,8 +239,7 @@ pub struct LoggedEvent {
 }
 
 /// The phases of a takeover on the new primary, in their order, in nanoseconds.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Takeover {
     /// Whether it was a switchover, and not a failover.
     pub is_requested: bool,
@@ -293,8 +283,7 @@ impl fmt::Display for Takeover {
 }
 
 /// Whether a host could serve a workload. A replica on a faulty host yields to one on a sound host.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum HostFitness {
     #[default]
@@ -306,8 +295,7 @@ pub enum HostFitness {
 }
 
 /// The state of a replica process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Opens its resources and claims a generation.
@@ -348,8 +336,7 @@ impl Role {
 }
 
 /// Whether a replica is one of a pair, and otherwise why not.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProtectionState {
     /// It has never had a peer.
@@ -363,8 +350,7 @@ pub enum ProtectionState {
 }
 
 /// The status of one replica.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ReplicaStatus {
     /// The workload's name.
     pub name: String,
@@ -374,7 +360,7 @@ pub struct ReplicaStatus {
     pub runner: Option<String>,
     /// The CPU features that a native workload may use, for the daemon's placement of its backups.
     #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<Object>))]
+    #[schema(value_type = Option<Object>)]
     pub cpu: Option<pollux_cluster::CpuFeatures>,
     pub pid: u32,
     pub kind: MachineKind,
@@ -388,14 +374,14 @@ pub struct ReplicaStatus {
     /// until the primary has won its claim.
     pub backups: Vec<String>,
     /// Those of `backups` that do not keep up.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Object>))]
+    #[schema(value_type = Vec<Object>)]
     pub slow_backups: Vec<pollux_cluster::SlowBackup>,
     /// The address at which other replicas reach this one. Its primary lists it under this address.
     pub listen: Option<String>,
     /// What the daemon has last said about this host.
     pub host_fitness: HostFitness,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
     /// Why this replica could not write a claim to the store now. It checks that every few seconds.
@@ -453,8 +439,7 @@ impl ReplicaStatus {
 }
 
 /// A cause of waiting that another value of `parallel-threads` would remove.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Bottleneck {
     /// The threads run in parallel but compute little, and their outputs wait for checkpoints.
@@ -475,8 +460,7 @@ impl Bottleneck {
 }
 
 /// One of several containers.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ContainerStatus {
     pub name: String,
     pub state: ContainerState,
@@ -493,8 +477,7 @@ pub struct ContainerStatus {
 }
 
 /// Where a container is in its life cycle.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainerState {
     /// It waits for its dependencies, or for the delay before a restart.
@@ -533,8 +516,7 @@ impl std::fmt::Display for ContainerStatus {
 }
 
 /// The state of this replica's history.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct HistoryStatus {
     pub is_recording: bool,
     /// When this replica began to run as the primary without recording, in milliseconds since 1970. A later snapshot
@@ -563,8 +545,7 @@ pub struct HistoryStatus {
 }
 
 /// Progress of the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MachineStats {
     /// The logical clock, in *steps* since boot: instructions of a VM, syscalls of a native workload.
     pub icount: u64,
@@ -578,8 +559,7 @@ pub struct MachineStats {
 }
 
 /// What a replica uses on its host. The totals count from the start of its process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ResourceUsage {
     /// When this was measured, in nanoseconds of the host's monotonic clock.
     pub at_ns: u64,
@@ -598,8 +578,7 @@ pub struct ResourceUsage {
 }
 
 /// The replication log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LogStats {
     /// Sequence number of the newest record.
     pub lsn: u64,
@@ -622,8 +601,7 @@ pub struct LogStats {
 }
 
 /// A distribution of durations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Latency {
     pub p50_ns: u64,
     pub p99_ns: u64,
@@ -631,8 +609,7 @@ pub struct Latency {
 }
 
 /// Outputs, which the primary holds until the backup has acknowledged the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OutputStats {
     /// Outputs that wait for an acknowledgement now.
     pub held: u64,
@@ -643,8 +620,7 @@ pub struct OutputStats {
 }
 
 /// Checkpoints since this replica became the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CheckpointStats {
     pub count: u64,
     /// Total size before compression.
@@ -656,8 +632,7 @@ pub struct CheckpointStats {
 }
 
 /// How much copying the workload to new backups has delayed the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CopyStats {
     /// Duration of each guest pause; pauses below 10 µs are not counted.
     pub pause: Latency,
@@ -666,8 +641,7 @@ pub struct CopyStats {
 }
 
 /// Why a replica could not continue without its peer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreFault {
     /// The store does not respond to this replica, or refuses its writes, with this error.
@@ -679,8 +653,7 @@ pub enum StoreFault {
 }
 
 /// Faults of the host's devices.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeviceStats {
     /// Packets that a full queue dropped on this host.
     pub packets_dropped: u64,
@@ -702,8 +675,7 @@ pub struct DeviceStats {
 
 /// The time of the last occurrence of each event, in nanoseconds of the host's monotonic clock; 0 if it has not
 /// occurred.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Timeline {
     /// The machine started on this replica.
     pub started_ns: u64,
@@ -722,8 +694,7 @@ pub struct Timeline {
 }
 
 /// The progress of a copy to a new backup, or to a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct JoinProgress {
     /// The address of the receiver.
     pub backup: String,
@@ -751,8 +722,7 @@ pub struct JoinProgress {
 }
 
 /// The steps of a join, in order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinStage {
     /// Connects and compares capabilities.
@@ -783,8 +753,7 @@ pub struct DiskReport {
 }
 
 /// A syscall, or an option of one, that a native workload used and the library OS lacks.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct UnsupportedSyscall {
     /// Such as `prctl(37)`.
     pub syscall: String,

@@ -16,8 +16,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A request for a workload's files. Without a `host`, it goes to the host with the newest disks, and fails while the
 /// workload runs. `slot` is the index of a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StorageRequest {
     /// Reads or resizes a volume, as a replica does.

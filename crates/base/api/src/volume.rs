@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The sizes of a volume as of its last commit, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeUsage {
     pub capacity: u64,
     /// The part of the capacity that files take.
@@ -17,8 +16,7 @@ pub struct VolumeUsage {
 }
 
 /// How far the volumes of a workload may grow and shrink by themselves.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SpaceLimits {
     /// The space that each of its hosts can promise to all of them together.
     pub max_bytes: u64,
@@ -41,8 +39,7 @@ pub struct VolumeEntry {
 }
 
 /// A request about one volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
     /// Returns the capacity and the space in use.
@@ -54,8 +51,7 @@ pub enum VolumeRequest {
 }
 
 /// A request for a volume that no workload has.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DetachedRequest {
     /// Reads or resizes the volume, as a replica does.
@@ -72,8 +68,7 @@ pub enum DetachedRequest {
 }
 
 /// The settings of a new volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSettings {
     /// Unique in the cluster. Letters, digits, `-`, `_` and `.`.
@@ -87,8 +82,7 @@ pub struct VolumeSettings {
 }
 
 /// A volume of the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeInfo {
     pub name: String,
     /// The workload that uses it, whether that runs or not.

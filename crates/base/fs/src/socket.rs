@@ -1,5 +1,5 @@
 //! Unix socket helpers: a `bind` that replaces only stale sockets, a `connect` with a timeout, and an accept
-//! loop that survives errors. In a confined process, the [broker](crate::broker) creates and removes the sockets.
+//! loop that survives errors. In a confined process, the [`broker`] creates and removes the sockets.
 
 use crate::broker::{self, files::Request};
 use rustix::io::Errno;

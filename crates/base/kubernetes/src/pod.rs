@@ -113,8 +113,7 @@ pub struct ContainerConfig {
 }
 
 /// The part of an image's configuration that a pod cannot observe (OCI Image Format, "Image Configuration").
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ImageCommand {
     pub entrypoint: Vec<String>,

@@ -12,8 +12,7 @@ use std::time::SystemTime;
 const MAX_MESSAGE_CHARS: usize = 8192;
 
 /// The state of the workload.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SetStatus {
     /// The `metadata.generation` that the operator has last processed.
@@ -61,8 +60,7 @@ pub struct SetStatus {
 }
 
 /// Where the current data of a set is. The operator decides it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub enum DataPhase {
     /// In the claims of the plain workload, from which the pods copy it.
     Importing,
@@ -75,8 +73,7 @@ pub enum DataPhase {
 }
 
 /// A pod that has the claims of the plain workload.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Transfer {
     /// The pod's UID.
     pub id: String,
@@ -87,8 +84,7 @@ pub struct Transfer {
 }
 
 /// A pod of the set.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Member {
     /// The pod's name.
     pub name: String,
@@ -99,8 +95,7 @@ pub struct Member {
 }
 
 /// One aspect of the state, as in `meta.k8s.io/v1`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
     /// The aspect.

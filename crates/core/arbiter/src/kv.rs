@@ -12,7 +12,6 @@
 //!
 //! `pollux-cluster` defines the content of the entries.
 
-#[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 mod version;
 

@@ -27,7 +27,6 @@
 #![forbid(unsafe_code)]
 extern crate alloc;
 
-#[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 pub mod grace;
 mod identity;

@@ -64,7 +64,7 @@ fn find_pollux(explicit_path: Option<PathBuf>) -> Result<PathBuf> {
     };
     ensure!(
         path.is_file(),
-        "cannot find the pollux binary: {} is not a file\nhint: build it with `cargo build --release`, or pass --pollux",
+        "cannot find the pollux binary: {} is not a file\nhint: build it with `cargo build --release -p pollux`, or pass --pollux",
         path.display()
     );
     Ok(path)

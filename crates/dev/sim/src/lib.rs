@@ -37,7 +37,6 @@ mod inject;
 mod link;
 mod links;
 mod machines;
-#[cfg(feature = "model")]
 pub mod model;
 mod net;
 mod operator;

@@ -13,7 +13,7 @@
 //! is reported as a hang and does not delay shutdown.
 
 use crate::commit::DiskFormat;
-#[cfg(any(test, feature = "fault-injection"))]
+#[cfg(any(test, debug_assertions))]
 use crate::fault::DiskFaults;
 use crate::image::written_range;
 pub use crate::image::{DiskError, DiskImage};
@@ -100,13 +100,13 @@ impl DiskImage {
             fence: worker_fence,
             monitor: worker_monitor,
             events,
-            #[cfg(any(test, feature = "fault-injection"))]
+            #[cfg(any(test, debug_assertions))]
             faults: DiskFaults::from_env(),
             _exit_guard: exit_guard,
         };
         configure(&mut worker);
         let immediate = Some(worker.events.clone());
-        #[cfg(any(test, feature = "fault-injection"))]
+        #[cfg(any(test, debug_assertions))]
         let immediate = if worker.faults.is_none() { immediate } else { None };
         let thread = std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
         Ok(DiskServer {
@@ -155,7 +155,7 @@ struct Worker {
     fence: Option<Arc<Fence>>,
     monitor: Arc<HangMonitor>,
     events: EventSender,
-    #[cfg(any(test, feature = "fault-injection"))]
+    #[cfg(any(test, debug_assertions))]
     faults: Option<DiskFaults>,
     /// Disconnects when the thread exits. It must be the last field, so that the image is closed first.
     _exit_guard: SyncSender<()>,
@@ -224,7 +224,7 @@ impl Worker {
     }
 
     fn perform(&self, request: RequestId, op: &DiskOp) -> io::Result<Vec<u8>> {
-        #[cfg(any(test, feature = "fault-injection"))]
+        #[cfg(any(test, debug_assertions))]
         if let Some(faults) = &self.faults
             && !faults.inject(op, &self.image)?
         {

@@ -13,7 +13,7 @@
 pub mod commit;
 mod dirty_map;
 pub mod disk;
-#[cfg(any(test, feature = "fault-injection"))]
+#[cfg(any(test, debug_assertions))]
 pub mod fault;
 pub mod image;
 pub mod label;

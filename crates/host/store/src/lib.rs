@@ -19,7 +19,7 @@ pub mod directory;
 pub mod etcd;
 pub mod kubernetes;
 pub mod random;
-#[cfg(any(test, feature = "fault-injection"))]
+#[doc(hidden)]
 pub mod test_cluster;
 #[cfg(test)]
 mod test_relay;

@@ -9,7 +9,7 @@
 //!
 //! docs/explanation/threat-model.md says what an attacker gains in each process.
 
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 mod intruder;
 
 use crate::broker::{Broker, Settings, StoreSettings};
@@ -98,9 +98,9 @@ pub(crate) fn confine_replica(spec: &Spec, host: &HostSettings, role: RoleFiles<
 
 fn confine(settings: &Settings, sandbox: &Sandbox) -> Result<Broker> {
     let mut broker = Broker::start(settings).context("cannot start the broker")?;
-    #[cfg(feature = "fault-injection")]
+    #[cfg(debug_assertions)]
     intruder::enter(sandbox).context("cannot confine the process")?;
-    #[cfg(not(feature = "fault-injection"))]
+    #[cfg(not(debug_assertions))]
     sandbox.enter().context("cannot confine the process")?;
     broker.watch().context("cannot spawn a thread")?;
     Ok(broker)

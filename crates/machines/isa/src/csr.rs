@@ -71,7 +71,7 @@ pub const MHPMEVENT3: u16 = 0x323;
 /// The last of `mhpmevent3` to `mhpmevent31`.
 pub const MHPMEVENT31: u16 = 0x33f;
 
-/// Returns the name of a CSR, or `None` if it is not in [`CSR_NAMES`].
+/// Returns the name of a CSR, or `None` if it is not in [`CSRS`].
 #[must_use]
 pub fn name(number: u16) -> Option<&'static str> {
     CSRS.iter().find(|(n, _)| *n == number).map(|(_, name)| *name)

@@ -1,4 +1,4 @@
-//! A gdb remote protocol target for a [`Timeline`].
+//! A gdb remote protocol target for a [`Timeline`](crate::Timeline).
 //!
 //! Thread IDs are hart numbers plus one, followed by the guest's tasks ([`GuestInfo::tasks`]). Addresses are
 //! virtual. Registers and memory are read-only, so gdb cannot call guest functions. `reverse-stepi` undoes

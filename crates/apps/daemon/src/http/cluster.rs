@@ -45,13 +45,12 @@ routes! {
 }
 
 /// List the hosts, and what would happen if each one failed now.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/hosts", tag = "cluster", responses((status = 200, description = "Sorted by name.", body = HostList))))]
+#[utoipa::path(get, path = "/v1/hosts", tag = "cluster", responses((status = 200, description = "Sorted by name.", body = HostList)))]
 async fn list_hosts(State(app): State<App>) -> Reply<HostList> {
     app.run(|handler| Ok(handler.hosts())).await.map(Json)
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
     /// Remove a host that is down, and give up the data that only it has.
@@ -60,7 +59,7 @@ struct RemoveQuery {
 }
 
 /// Remove a host from the cluster.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}", tag = "cluster", params(RemoveQuery), responses((status = 204, description = "Removed."))))]
+#[utoipa::path(delete, path = "/v1/hosts/{host}", tag = "cluster", params(RemoveQuery), responses((status = 204, description = "Removed.")))]
 async fn remove_host(
     State(app): State<App>,
     Path(host): Path<String>,
@@ -72,7 +71,7 @@ async fn remove_host(
 /// Move all replicas off a host while the workloads run, and make it refuse new connections.
 ///
 /// Cancelling the job allows replicas on the host again.
-#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(put, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 202, description = "Accepted.", body = Job)))]
 async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepted {
     app.accept(move |handler| {
         handler.set_draining(&HostName(host.clone()), true)?;
@@ -82,25 +81,25 @@ async fn drain_host(State(app): State<App>, Path(host): Path<String>) -> Accepte
 }
 
 /// List the connections that would end if a host went down.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/hosts/{host}/connections", tag = "cluster", responses((status = 200, description = "Those of its gateway.", body = HostConnections))))]
+#[utoipa::path(get, path = "/v1/hosts/{host}/connections", tag = "cluster", responses((status = 200, description = "Those of its gateway.", body = HostConnections)))]
 async fn list_connections(State(app): State<App>, Path(host): Path<String>) -> Reply<HostConnections> {
     app.run(move |handler| handler.connections(&HostName(host))).await.map(Json)
 }
 
 /// Allow replicas and connections on a host again.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change."))))]
+#[utoipa::path(delete, path = "/v1/hosts/{host}/drain", tag = "cluster", responses((status = 204, description = "The store has the change.")))]
 async fn undo_drain(State(app): State<App>, Path(host): Path<String>) -> Result<StatusCode, ApiError> {
     app.run(move |handler| handler.set_draining(&HostName(host), false)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Show where the store is, and which hosts do not respond.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/store", tag = "cluster", responses((status = 200, description = "As this host sees it.", body = StoreInfo))))]
+#[utoipa::path(get, path = "/v1/store", tag = "cluster", responses((status = 200, description = "As this host sees it.", body = StoreInfo)))]
 async fn get_store(State(app): State<App>) -> Reply<StoreInfo> {
     app.run(|handler| Ok(handler.store_mover.info())).await.map(Json)
 }
 
 /// Move the store while the workloads run. Only on the Unix socket, because the target may name files of this host.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/store/move", tag = "cluster", request_body = StoreMoveRequest, responses((status = 200, description = "The store's URL.", content_type = "application/json", body = String))))]
+#[utoipa::path(post, path = "/v1/store/move", tag = "cluster", request_body = StoreMoveRequest, responses((status = 200, description = "The store's URL.", content_type = "application/json", body = String)))]
 async fn move_store(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -110,8 +109,7 @@ async fn move_store(
     app.run(move |handler| handler.move_store(&request)).await.map(Json)
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct EventsQuery {
     /// Return only events with higher numbers. The header `Last-Event-ID` overrides it.
@@ -148,9 +146,9 @@ async fn next_events(app: &App, after: &mut u64, read_at: &mut Option<Instant>) 
 ///
 /// The cluster keeps at least the last 1,000. Their numbers have no gaps and are the same on every host, so a client can
 /// resume on any host, and can tell whether it has missed some.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery), responses((status = 200, description = "Oldest first.",
+#[utoipa::path(get, path = "/v1/events", tag = "cluster", params(EventsQuery), responses((status = 200, description = "Oldest first.",
     content((Vec<LoggedEvent> = "application/json"), (String = "text/event-stream"))
-))))]
+)))]
 async fn list_events(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -169,7 +167,7 @@ async fn list_events(
 }
 
 /// Show the webhook that receives the cluster's events.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/webhook", tag = "cluster", responses((status = 200, description = "`null` if the cluster has none.", body = Option<WebhookInfo>))))]
+#[utoipa::path(get, path = "/v1/webhook", tag = "cluster", responses((status = 200, description = "`null` if the cluster has none.", body = Option<WebhookInfo>)))]
 async fn get_webhook(State(app): State<App>) -> Reply<Option<WebhookInfo>> {
     app.run(|handler| handler.webhook()).await.map(Json)
 }
@@ -177,37 +175,36 @@ async fn get_webhook(State(app): State<App>) -> Reply<Option<WebhookInfo>> {
 /// Post each later event to a URL, in order and at least once.
 ///
 /// The events that an earlier URL has not accepted go to the new one.
-#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/webhook", tag = "cluster", request_body = WebhookSettings, responses((status = 200, description = "The store has the change.", body = WebhookInfo))))]
+#[utoipa::path(put, path = "/v1/webhook", tag = "cluster", request_body = WebhookSettings, responses((status = 200, description = "The store has the change.", body = WebhookInfo)))]
 async fn set_webhook(State(app): State<App>, Json(settings): Json<WebhookSettings>) -> Reply<WebhookInfo> {
     app.run(move |handler| handler.set_webhook(settings)).await.map(Json)
 }
 
 /// Remove the webhook, and drop its pending events.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/webhook", tag = "cluster", responses((status = 204, description = "Removed."))))]
+#[utoipa::path(delete, path = "/v1/webhook", tag = "cluster", responses((status = 204, description = "Removed.")))]
 async fn remove_webhook(State(app): State<App>) -> Result<StatusCode, ApiError> {
     app.run(|handler| handler.remove_webhook()).await.map(|()| StatusCode::NO_CONTENT)
 }
 
 /// Check the cluster, as `pollux doctor` does.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/checks", tag = "cluster", responses((status = 200, description = "All checks.", body = Vec<Check>))))]
+#[utoipa::path(get, path = "/v1/checks", tag = "cluster", responses((status = 200, description = "All checks.", body = Vec<Check>)))]
 async fn list_checks(State(app): State<App>) -> Reply<Vec<Check>> {
     app.run(|handler| Ok(handler.check_cluster())).await.map(Json)
 }
 
 /// Read the metrics.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "The text format of Prometheus, version 0.0.4.", content_type = "text/plain", body = String))))]
+#[utoipa::path(get, path = "/metrics", tag = "cluster", responses((status = 200, description = "The text format of Prometheus, version 0.0.4.", content_type = "text/plain", body = String)))]
 async fn get_metrics(State(app): State<App>) -> Result<impl IntoResponse, ApiError> {
     Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], app.run(|handler| Ok(handler.metrics())).await?))
 }
 
 /// List the running and the recent jobs of this daemon.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs", tag = "jobs", responses((status = 200, description = "Oldest first, without `workload`.", body = Vec<Job>))))]
+#[utoipa::path(get, path = "/v1/jobs", tag = "jobs", responses((status = 200, description = "Oldest first, without `workload`.", body = Vec<Job>)))]
 async fn list_jobs(State(app): State<App>) -> Json<Vec<Job>> {
     Json(app.handler().jobs.table.borrow().values().map(|(job, _)| Job { workload: None, ..job.clone() }).collect())
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct JobQuery {
     /// Wait up to two seconds for the job to end.
@@ -216,7 +213,7 @@ struct JobQuery {
 }
 
 /// Show a job.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(JobQuery), responses((status = 200, description = "Its state.", body = Job))))]
+#[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", params(JobQuery), responses((status = 200, description = "Its state.", body = Job)))]
 async fn get_job(State(app): State<App>, Path(id): Path<u64>, Query(query): Query<JobQuery>) -> Reply<Job> {
     let mut table = app.handler().jobs.table.subscribe();
     if query.wait {
@@ -228,7 +225,7 @@ async fn get_job(State(app): State<App>, Path(id): Path<u64>, Query(query): Quer
 }
 
 /// Withdraw the request of a job whose `is_cancellable` is true.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/jobs/{id}/cancel", tag = "jobs", responses((status = 200, description = "The store has the change.", body = Job))))]
+#[utoipa::path(post, path = "/v1/jobs/{id}/cancel", tag = "jobs", responses((status = 200, description = "The store has the change.", body = Job)))]
 async fn cancel_job(State(app): State<App>, Path(id): Path<u64>) -> Reply<Job> {
     app.run(move |handler| handler.cancel_job(id)).await.map(Json)
 }

@@ -10,7 +10,6 @@ mod certificates;
 mod cluster;
 mod dashboard;
 mod listener;
-#[cfg(feature = "openapi")]
 mod openapi;
 mod readiness;
 mod replicas;
@@ -20,7 +19,6 @@ mod volumes;
 mod workloads;
 
 pub(crate) use listener::{restore_authority, serve};
-#[cfg(feature = "openapi")]
 pub use openapi::openapi_document;
 
 use crate::requests::handler::Handler;

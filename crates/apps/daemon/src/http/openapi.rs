@@ -62,7 +62,7 @@ pub fn openapi_document() -> String {
 #[cfg(test)]
 mod tests {
     const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/openapi.json");
-    const BLESS: &str = "POLLUX_BLESS=1 cargo test --workspace --tests reference";
+    const BLESS: &str = "POLLUX_BLESS=1 cargo test reference";
 
     #[test]
     fn reference_document_is_up_to_date() {

@@ -36,13 +36,13 @@ routes! {
 }
 
 /// Show the status of a replica, with its lag, output delay, clone progress and findings.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus))))]
+#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus)))]
 async fn get_replica(State(app): State<App>, Path((name, side)): Path<(String, Side)>) -> Reply<ReplicaStatus> {
     app.run(move |handler| handler.replica_status(&name, side)).await.map(Json)
 }
 
 /// List the syscalls that a native workload has used and that the library OS lacks.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}/unsupported", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = Vec<UnsupportedSyscall>))))]
+#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}/unsupported", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = Vec<UnsupportedSyscall>)))]
 async fn list_unsupported(
     State(app): State<App>,
     Path((name, side)): Path<(String, Side)>,
@@ -97,7 +97,7 @@ pub(super) fn start_session(
 /// This carries `pollux exec`, `console` and the observers. It needs the headers `Connection: Upgrade` and
 /// `Upgrade: pollux-session`. Each message of the session is a line of JSON; if it has a payload, the line ends with a tab
 /// and the payload's length. The messages may change between versions.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/session", tag = "replicas", request_body = ReplicaRequest, responses((status = 101, description = "The session has started."))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/session", tag = "replicas", request_body = ReplicaRequest, responses((status = 101, description = "The session has started.")))]
 async fn open_session(
     State(app): State<App>,
     Path((name, side)): Path<(String, Side)>,
@@ -120,7 +120,7 @@ async fn open_session(
 /// Read or change the files that the hosts keep for a workload: its history, and its volumes while it does not run.
 ///
 /// The connection becomes a session, as with a replica.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started."))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started.")))]
 async fn open_storage(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -142,15 +142,14 @@ pub(super) fn variant_name(request: &impl std::fmt::Debug) -> Detail {
     )
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct LogsQuery {
     /// Keep sending until the workload exits or moves to another host.
     #[serde(default)]
     follow: bool,
     /// Send the output of the N-th last run that has ended, which has no continuation to follow.
-    #[cfg_attr(feature = "openapi", param(value_type = Option<u32>, minimum = 1))]
+    #[param(value_type = Option<u32>, minimum = 1)]
     previous: Option<NonZeroUsize>,
     /// Send only the output of this container, without its name before each line.
     container: Option<String>,
@@ -168,10 +167,10 @@ impl Drop for ShutdownOnDrop {
 /// Read a workload's recent output.
 ///
 /// With the upgrade headers of a session, the output comes as its messages.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/logs", tag = "replicas", params(LogsQuery), responses(
+#[utoipa::path(get, path = "/v1/workloads/{name}/logs", tag = "replicas", params(LogsQuery), responses(
     (status = 200, description = "The bytes as the workload has written them.", content_type = "text/plain", body = String),
     (status = 101, description = "The session has started.")
-)))]
+))]
 async fn get_logs(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,

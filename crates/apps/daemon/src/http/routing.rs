@@ -11,7 +11,6 @@ macro_rules! routes {
         #[cfg(test)]
         pub(super) const ROUTES: &[[&str; 3]] = &[$([stringify!($method), $path, stringify!($handler)]),*];
 
-        #[cfg(feature = "openapi")]
         #[derive(utoipa::OpenApi)]
         #[openapi(paths($($handler),*))]
         pub(super) struct Document;

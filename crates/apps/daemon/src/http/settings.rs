@@ -28,26 +28,26 @@ routes! {
 }
 
 /// Read this document.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/openapi.json", tag = "api", responses((status = 200, description = "OpenAPI 3.1.", content_type = "application/json", body = Object))))]
+#[utoipa::path(get, path = "/v1/openapi.json", tag = "api", responses((status = 200, description = "OpenAPI 3.1.", content_type = "application/json", body = Object)))]
 async fn get_document() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], DOCUMENT)
 }
 
 /// Show the role of the request's sender.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/role", tag = "api", responses((status = 200, description = "`admin` on the Unix socket.", body = TokenRole))))]
+#[utoipa::path(get, path = "/v1/role", tag = "api", responses((status = 200, description = "`admin` on the Unix socket.", body = TokenRole)))]
 async fn get_role(Extension(caller): Extension<Caller>) -> Json<TokenRole> {
     Json(if caller.is_admin() { TokenRole::Admin } else { TokenRole::Read })
 }
 
 /// List the tokens.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/tokens", tag = "api", responses((status = 200, description = "Sorted by name.", body = Vec<TokenInfo>))))]
+#[utoipa::path(get, path = "/v1/tokens", tag = "api", responses((status = 200, description = "Sorted by name.", body = Vec<TokenInfo>)))]
 async fn list_tokens(State(app): State<App>) -> Reply<Vec<TokenInfo>> {
     let snapshot = app.run(|handler| handler.shared.wait_fresh()).await?;
     Ok(Json(snapshot.records.tokens.values().map(|(_, record)| record.info.clone()).collect()))
 }
 
 /// Create a token that every host accepts.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken))))]
+#[utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken)))]
 async fn create_token(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -65,7 +65,7 @@ async fn create_token(
 ///
 /// The tokens that it has created are revoked too, and so are theirs. Their open streams and sessions end.
 /// A host that cannot read the store accepts the token until it can.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked."))))]
+#[utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked.")))]
 async fn revoke_token(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -75,7 +75,7 @@ async fn revoke_token(
 }
 
 /// Show how clients reach this daemon on TCP.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/listener", tag = "api", responses((status = 200, description = "The URL and the CA.", body = ListenerInfo))))]
+#[utoipa::path(get, path = "/v1/listener", tag = "api", responses((status = 200, description = "The URL and the CA.", body = ListenerInfo)))]
 async fn get_listener(State(app): State<App>) -> Reply<ListenerInfo> {
     let ca = app.run(|handler| handler.authority()).await?.chain;
     let url = app.handler().shared.lock().api_url.clone();
@@ -83,7 +83,7 @@ async fn get_listener(State(app): State<App>) -> Reply<ListenerInfo> {
 }
 
 /// Serve the API on TCP, now and after each start. Only on the Unix socket.
-#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/listener", tag = "api", request_body = ListenerSettings, responses((status = 200, description = "The daemon listens.", body = ListenerInfo))))]
+#[utoipa::path(put, path = "/v1/listener", tag = "api", request_body = ListenerSettings, responses((status = 200, description = "The daemon listens.", body = ListenerInfo)))]
 async fn set_listener(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -104,15 +104,14 @@ async fn set_listener(
 }
 
 /// Stop serving the API on TCP. Only on the Unix socket.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/listener", tag = "api", responses((status = 204, description = "The daemon accepts no TCP connection."))))]
+#[utoipa::path(delete, path = "/v1/listener", tag = "api", responses((status = 204, description = "The daemon accepts no TCP connection.")))]
 async fn close_listener(State(app): State<App>, Extension(caller): Extension<Caller>) -> Result<StatusCode, ApiError> {
     caller.require_local()?;
     app.set_listener(None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct ShutdownQuery {
     /// First hand this host's workloads over, and shut down those without a backup until the host returns.
@@ -124,13 +123,13 @@ struct ShutdownQuery {
 }
 
 /// Show what the shutdown of this host has waited for, and what it has given up.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/shutdown", tag = "api", responses((status = 200, description = "Lines for an operator, oldest first. Empty if the host is not shutting down.", body = Vec<String>))))]
+#[utoipa::path(get, path = "/v1/shutdown", tag = "api", responses((status = 200, description = "Lines for an operator, oldest first. Empty if the host is not shutting down.", body = Vec<String>)))]
 async fn get_shutdown_progress(State(app): State<App>) -> Reply<Vec<String>> {
     Ok(Json(app.handler().shared.lock().shutdown_progress.clone()))
 }
 
 /// Make the daemon exit. Only on the Unix socket.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 200, description = "The replicas have exited, and the daemon is about to. The body has all lines of the progress.", body = Vec<String>), (status = 204, description = "The daemon is about to exit."))))]
+#[utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 200, description = "The replicas have exited, and the daemon is about to. The body has all lines of the progress.", body = Vec<String>), (status = 204, description = "The daemon is about to exit.")))]
 async fn shut_down(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,

@@ -22,8 +22,7 @@ routes! {
     post "/v1/volumes/{name}/session" => open_volume,
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct ListQuery {
     /// Ask the hosts how full the volumes of workloads are. The default is true.
@@ -31,7 +30,7 @@ struct ListQuery {
 }
 
 /// List the volumes.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(ListQuery), responses((status = 200, description = "Sorted by name.", body = Vec<VolumeInfo>))))]
+#[utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(ListQuery), responses((status = 200, description = "Sorted by name.", body = Vec<VolumeInfo>)))]
 async fn list_volumes(State(app): State<App>, Query(query): Query<ListQuery>) -> Reply<Vec<VolumeInfo>> {
     app.run(move |handler| handler.list_volumes(None, query.usage.unwrap_or(true))).await.map(Json)
 }
@@ -39,22 +38,21 @@ async fn list_volumes(State(app): State<App>, Query(query): Query<ListQuery>) ->
 /// Create an empty volume.
 ///
 /// It takes no space until a workload uses it.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/volumes", tag = "volumes", request_body = VolumeSettings, responses((status = 201, description = "The store has the volume."))))]
+#[utoipa::path(post, path = "/v1/volumes", tag = "volumes", request_body = VolumeSettings, responses((status = 201, description = "The store has the volume.")))]
 async fn create_volume(State(app): State<App>, Json(settings): Json<VolumeSettings>) -> impl IntoResponse {
     let subject = Detail::Subject(settings.name.chars().take(64).collect());
     (Extension(subject), app.run(|handler| handler.create_volume(settings)).await.map(|()| StatusCode::CREATED))
 }
 
 /// Show a volume.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/volumes/{name}", tag = "volumes", responses((status = 200, description = "Its settings and its use.", body = VolumeInfo))))]
+#[utoipa::path(get, path = "/v1/volumes/{name}", tag = "volumes", responses((status = 200, description = "Its settings and its use.", body = VolumeInfo)))]
 async fn get_volume(State(app): State<App>, Path(name): Path<String>) -> Reply<VolumeInfo> {
     let info =
         app.run(move |handler| handler.list_volumes(Some(&name), true)?.pop().ok_or_else(|| volumes::not_found(&name)));
     info.await.map(Json)
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
     /// Also delete the volume of a stopped workload, which gets an empty one.
@@ -63,7 +61,7 @@ struct RemoveQuery {
 }
 
 /// Delete a volume that no workload uses, with all its copies.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/volumes/{name}", tag = "volumes", params(RemoveQuery), responses((status = 204, description = "The hosts delete their copies."))))]
+#[utoipa::path(delete, path = "/v1/volumes/{name}", tag = "volumes", params(RemoveQuery), responses((status = 204, description = "The hosts delete their copies.")))]
 async fn remove_volume(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -75,7 +73,7 @@ async fn remove_volume(
 /// Read or change the files of a volume that no workload has.
 ///
 /// The connection becomes a session, as with a replica.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = DetachedRequest, responses((status = 101, description = "The session has started."))))]
+#[utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = DetachedRequest, responses((status = 101, description = "The session has started.")))]
 async fn open_volume(
     State(app): State<App>,
     Path(name): Path<String>,

@@ -20,7 +20,6 @@ use pollux_api::{
     Applied, CopyInfo, Error, ErrorCode, HostName, Interval, ProtectionRequest, RecoveryRequest, Side, Task,
     WorkloadInfo,
 };
-#[cfg(feature = "openapi")]
 use pollux_api::{Job, Spec};
 use serde::Deserialize;
 use std::io::{self, Read};
@@ -48,7 +47,6 @@ routes! {
 /// A tar archive with `spec.json` and the files that it names: `rootfs[N].tar`, `overlay[N].tar`, `bindN.tar`,
 /// `filesN.tar`, `snapshot`, `kernel`, `initrd`, `bios`, `secretN`, `diskN.img` or `volumeN.img`. A symbolic link to `sha256:DIGEST` stands for an image that
 /// the host has.
-#[cfg(feature = "openapi")]
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 struct WorkloadArchive(#[expect(dead_code, reason = "only the schema is used")] Vec<u8>);
@@ -94,7 +92,7 @@ fn visible_to(caller: &Caller, info: WorkloadInfo) -> WorkloadInfo {
 ///
 /// If the store does not work, this takes 4 s, and returns the last known state with `is_stale` set. The role `read` does
 /// not see the values that may be secret, such as environment variables and command lines.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads", tag = "workloads", responses((status = 200, description = "Sorted by name.", body = Vec<WorkloadInfo>))))]
+#[utoipa::path(get, path = "/v1/workloads", tag = "workloads", responses((status = 200, description = "Sorted by name.", body = Vec<WorkloadInfo>)))]
 async fn list_workloads(State(app): State<App>, Extension(caller): Extension<Caller>) -> Reply<Vec<WorkloadInfo>> {
     let list = app.run(move |handler| {
         let (view, snapshot) = handler.current_view()?;
@@ -109,7 +107,7 @@ async fn list_workloads(State(app): State<App>, Extension(caller): Extension<Cal
 }
 
 /// Show a workload.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}", tag = "workloads", responses((status = 200, description = "Its state.", body = WorkloadInfo))))]
+#[utoipa::path(get, path = "/v1/workloads/{name}", tag = "workloads", responses((status = 200, description = "Its state.", body = WorkloadInfo)))]
 async fn get_workload(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
@@ -128,19 +126,18 @@ async fn get_workload(
 ///
 /// The daemon pulls no image: the archive must have all files except shared disks. The daemon creates the volumes that
 /// do not exist.
-#[cfg_attr(feature = "openapi", utoipa::path(
+#[utoipa::path(
     post, path = "/v1/workloads", tag = "workloads",
     request_body(content((WorkloadArchive = "application/x-tar"))),
     responses((status = 201, description = "The store has the workload."))
-))]
+)]
 async fn create_workload(State(app): State<App>, request: Request) -> Result<impl IntoResponse, ApiError> {
     let upload = receive(&app, request).await?;
     let subject = Detail::Subject(upload.spec.name.chars().take(64).collect());
     Ok((Extension(subject), app.run(|handler| handler.create(upload)).await.map(|()| StatusCode::CREATED)))
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct ApplyQuery {
     /// Only return the changes.
@@ -152,11 +149,11 @@ struct ApplyQuery {
 ///
 /// The workload restarts only if a change requires that, and keeps its disks. A file that the request lacks must be one
 /// that the workload has. If the workload fails with the change, the cluster reverts it, and the job fails.
-#[cfg_attr(feature = "openapi", utoipa::path(
+#[utoipa::path(
     put, path = "/v1/workloads/{name}", tag = "workloads", params(ApplyQuery),
     request_body(content((Spec = "application/json"), (WorkloadArchive = "application/x-tar"))),
     responses((status = 200, description = "The store has the change.", body = Applied))
-))]
+)]
 async fn apply_workload(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -170,13 +167,12 @@ async fn apply_workload(
 /// Return a workload to its previous specification.
 ///
 /// The cluster checks the change like any other. The specification that it replaces becomes the previous one.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/rollback", tag = "workloads", responses((status = 200, description = "The store has the change.", body = Applied))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/rollback", tag = "workloads", responses((status = 200, description = "The store has the change.", body = Applied)))]
 async fn roll_back_workload(State(app): State<App>, Path(name): Path<String>) -> Reply<Applied> {
     app.run(move |handler| handler.roll_back(&name)).await.map(Json)
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct RemoveQuery {
     /// Delete its anonymous volumes, or the disks of a VM. Named volumes stay in any case.
@@ -185,7 +181,7 @@ struct RemoveQuery {
 }
 
 /// Remove a stopped workload from all hosts.
-#[cfg_attr(feature = "openapi", utoipa::path(delete, path = "/v1/workloads/{name}", tag = "workloads", params(RemoveQuery), responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(delete, path = "/v1/workloads/{name}", tag = "workloads", params(RemoveQuery), responses((status = 202, description = "Accepted.", body = Job)))]
 async fn remove_workload(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -197,13 +193,12 @@ async fn remove_workload(
 /// Start a workload on the host that has its newest disks.
 ///
 /// Cancelling the job stops the workload.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/start", tag = "workloads", responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/start", tag = "workloads", responses((status = 202, description = "Accepted.", body = Job)))]
 async fn start_workload(State(app): State<App>, Path(name): Path<String>) -> Accepted {
     app.accept(move |handler| handler.start(&name, IfRunning::Keep)).await
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct StopQuery {
     /// How long the guest may take to shut down. The default is its `stop-timeout`.
@@ -211,13 +206,13 @@ struct StopQuery {
 }
 
 /// Shut a workload down.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/stop", tag = "workloads", params(StopQuery), responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/stop", tag = "workloads", params(StopQuery), responses((status = 202, description = "Accepted.", body = Job)))]
 async fn stop_workload(State(app): State<App>, Path(name): Path<String>, Query(query): Query<StopQuery>) -> Accepted {
     app.accept(move |handler| handler.stop(&name, query.timeout)).await
 }
 
 /// Shut a workload down, and start it again.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/restart", tag = "workloads", params(StopQuery), responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/restart", tag = "workloads", params(StopQuery), responses((status = 202, description = "Accepted.", body = Job)))]
 async fn restart_workload(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -229,7 +224,7 @@ async fn restart_workload(
 /// Enable or disable a workload's protection, or change its strategy.
 ///
 /// Cancelling a job that enables the protection disables it again.
-#[cfg_attr(feature = "openapi", utoipa::path(put, path = "/v1/workloads/{name}/protection", tag = "protection", request_body = ProtectionRequest, responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(put, path = "/v1/workloads/{name}/protection", tag = "protection", request_body = ProtectionRequest, responses((status = 202, description = "Accepted.", body = Job)))]
 async fn set_protection(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -239,13 +234,12 @@ async fn set_protection(
 }
 
 /// Hand a workload over to its backup.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/switchover", tag = "protection", responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/switchover", tag = "protection", responses((status = 202, description = "Accepted.", body = Job)))]
 async fn switch_over(State(app): State<App>, Path(name): Path<String>) -> Accepted {
     app.accept(move |handler| handler.queue_task(&name, &Task::Switchover)).await
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct MigrateQuery {
     /// The destination.
@@ -258,14 +252,13 @@ struct MigrateQuery {
 /// Move a replica to another host while the workload runs.
 ///
 /// Cancelling the job leaves the replicas where they are then.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/migrate", tag = "protection", params(MigrateQuery), responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/migrate", tag = "protection", params(MigrateQuery), responses((status = 202, description = "Accepted.", body = Job)))]
 async fn migrate(State(app): State<App>, Path(name): Path<String>, Query(query): Query<MigrateQuery>) -> Accepted {
     app.accept(move |handler| handler.queue_task(&name, &Task::Migrate { side: query.side, to: HostName(query.to) }))
         .await
 }
 
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 struct SideQuery {
     /// The replica to kill. The default is the primary.
@@ -274,19 +267,19 @@ struct SideQuery {
 }
 
 /// Kill a replica with SIGKILL.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/test-failover", tag = "protection", params(SideQuery), responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/test-failover", tag = "protection", params(SideQuery), responses((status = 202, description = "Accepted.", body = Job)))]
 async fn test_failover(State(app): State<App>, Path(name): Path<String>, Query(query): Query<SideQuery>) -> Accepted {
     app.accept(move |handler| handler.queue_task(&name, &Task::Kill { side: query.side })).await
 }
 
 /// List the copies of a workload's disks, also after its removal.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/workloads/{name}/copies", tag = "workloads", responses((status = 200, description = "Newest first.", body = Vec<CopyInfo>))))]
+#[utoipa::path(get, path = "/v1/workloads/{name}/copies", tag = "workloads", responses((status = 200, description = "Newest first.", body = Vec<CopyInfo>)))]
 async fn list_copies(State(app): State<App>, Path(name): Path<String>) -> Reply<Vec<CopyInfo>> {
     app.run(move |handler| handler.copies(&name)).await.map(Json)
 }
 
 /// Start a workload from one copy of its disks.
-#[cfg_attr(feature = "openapi", utoipa::path(post, path = "/v1/workloads/{name}/recover", tag = "workloads", request_body = RecoveryRequest, responses((status = 202, description = "Accepted.", body = Job))))]
+#[utoipa::path(post, path = "/v1/workloads/{name}/recover", tag = "workloads", request_body = RecoveryRequest, responses((status = 202, description = "Accepted.", body = Job)))]
 async fn recover_workload(
     State(app): State<App>,
     Path(name): Path<String>,
@@ -300,7 +293,7 @@ async fn recover_workload(
 }
 
 /// List the images that this host has.
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/images", tag = "workloads", responses((status = 200, description = "SHA-256 digests in hexadecimal.", body = Vec<String>))))]
+#[utoipa::path(get, path = "/v1/images", tag = "workloads", responses((status = 200, description = "SHA-256 digests in hexadecimal.", body = Vec<String>)))]
 async fn list_images(State(app): State<App>) -> Reply<Vec<String>> {
     app.run(|handler| Ok(handler.dir.list_images())).await.map(Json)
 }

@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// One of several containers. A key that `[machine.native]` also has means the same here.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Container {
     /// Unique in the workload. Letters, digits, `-`, `_` and `.`.
@@ -22,10 +21,10 @@ pub struct Container {
     /// A container image, instead of `rootfs`.
     pub image: Option<String>,
     /// The root file system: a directory or a tar archive.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub rootfs: Option<PathBuf>,
     /// A directory or a tar archive that is laid over the root file system.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub overlay: Option<PathBuf>,
     /// Arguments before `command`.
     pub entrypoint: Vec<String>,
@@ -69,8 +68,7 @@ pub struct Container {
 /// A step in the start or the stop of a container. Exactly one of `command` and `sleep` is set.
 ///
 /// Source: Kubernetes' documentation, "Container Lifecycle Hooks".
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Hook {
     /// A program and its arguments. It runs in the container, with its user and environment, and must exit with status
@@ -83,8 +81,7 @@ pub struct Hook {
 }
 
 /// What a container or a service waits for.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Condition {
     /// The other one has started.
@@ -96,8 +93,7 @@ pub enum Condition {
 }
 
 /// The privileges and limits of a container. They apply inside the library OS, and give no access to the host.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Runtime {
     /// Reaps orphaned processes, as an init process before the program would. The program remains PID 1.
@@ -124,8 +120,7 @@ pub struct Runtime {
 }
 
 /// A resource limit (getrlimit(2)). -1 means no limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
     /// The limit that applies.
@@ -135,15 +130,14 @@ pub struct Ulimit {
 }
 
 /// What the containers find in `/etc/hosts` and `/etc/resolv.conf`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Resolver {
     /// Further entries of `/etc/hosts`, each `NAME=IP`. The first that is `HOSTNAME.DOMAIN` with the `ip` of a `net`
     /// gives the host name its address and its fully qualified name.
     pub hosts: Vec<String>,
     /// At most three DNS servers for all names other than those of the cluster network. The default is the host's.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub servers: Vec<std::net::IpAddr>,
     /// Search domains.
     pub search: Vec<String>,

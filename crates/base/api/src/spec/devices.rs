@@ -10,12 +10,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 /// A raw disk image. Flag: `PATH[,mode=replicated|shared][,readonly][,serial=TEXT]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Disk {
     /// The raw image.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub path: PathBuf,
     /// Where the replicas keep the disk.
     #[serde(default)]
@@ -28,8 +27,7 @@ pub struct Disk {
 }
 
 /// Where the replicas keep a disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskMode {
     /// Each host has its own image.
@@ -61,8 +59,7 @@ impl FromStr for Disk {
 }
 
 /// A network interface. Flag: `cluster`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Net {
     /// Attaches to the cluster network. Under a daemon, a workload without `net` gets such an interface.
@@ -75,10 +72,10 @@ pub struct Net {
     /// address, for which the daemon creates a device on each host; in the foreground, `ports` lead to it.
     pub ip: Option<InterfaceAddress>,
     /// With `ip`: the default route.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub gateway: Option<Ipv4Addr>,
     /// With `ip`: at most three DNS servers.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    #[schema(value_type = Vec<String>)]
     pub dns: Vec<Ipv4Addr>,
 }
 

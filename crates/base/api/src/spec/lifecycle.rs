@@ -16,8 +16,7 @@ const FIRST_REAL_TIME_SIGNAL: u32 = 34;
 const MAX_SIGNAL: u32 = 64;
 
 /// When a daemon starts a workload again that has ended without an operator's request.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
     /// Only after an orderly shutdown of its host
@@ -89,8 +88,7 @@ impl fmt::Display for HttpTarget {
 serde_as_text!(Signal, HttpTarget);
 
 /// A check that the daemon of the primary's host repeats. Exactly one of `command`, `tcp` and `http` is set.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct HealthCheck {
     /// A program in the workload, which must exit with status 0. Native workloads only.
@@ -182,8 +180,7 @@ fn is_header(line: &str) -> bool {
 }
 
 /// The conditions that a running workload must meet after `pollux apply`. The names are those of Nomad.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Update {
     /// How long the new version must run, and pass its health check if it has one.

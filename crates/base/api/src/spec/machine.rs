@@ -12,8 +12,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 /// The table `[machine.native]`, `[machine.riscv]` or `[machine.kvm]`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[expect(clippy::large_enum_variant, reason = "a workload has one, and a box would hinder every pattern")]
 pub enum Machine {
@@ -31,8 +30,7 @@ impl Default for Machine {
 }
 
 /// A variant of [`Machine`] without its settings.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
     #[default]
@@ -236,8 +234,7 @@ impl Native {
 /// An x86-64 Linux program that runs on the host's CPU, on the library OS.
 ///
 /// A key that is not set takes its value from the image configuration in the root file system, if there is one.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Native {
     /// A container image, as `[REGISTRY/]NAME[:TAG][@DIGEST]`, instead of `rootfs`. The workload records the digest. The
@@ -245,10 +242,10 @@ pub struct Native {
     /// `volume`.
     pub image: Option<String>,
     /// The root file system: a directory or a tar archive. The default holds only the host's program and its libraries.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub rootfs: Option<PathBuf>,
     /// A directory or a tar archive that is laid over the root file system at each start, like a layer of an image.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub overlay: Option<PathBuf>,
     /// Arguments before `command`. If set, the image's entry point and command are not used.
     pub entrypoint: Vec<String>,
@@ -264,13 +261,13 @@ pub struct Native {
     pub hostname: Option<String>,
     /// A machine snapshot to resume, whose runner the host must have. It excludes the keys that describe the program.
     /// Under a daemon, such a workload cannot be started a second time.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
     /// A limit on the CPU time of each replica, in CPUs from 0.1 to 32. It includes the work of replication, and needs a
     /// daemon with a delegated control group. It does not make threads run in parallel. The default is no limit.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    #[schema(value_type = Option<f64>)]
     pub cpus: Option<Cpus>,
     /// How many threads run at once, from 1 to 32. The program sees that many CPUs. Above 1 the strategy is `remus`, which
     /// is much slower for short requests. The default is 1.
@@ -368,14 +365,13 @@ impl std::str::FromStr for Cpus {
 }
 
 /// A secret file. Flag: `[NAME=]FILE`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Secret {
     /// The file's name in `/run/secrets`.
     pub name: String,
     /// The file on the host, of at most 1 MiB.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub source: PathBuf,
 }
 
@@ -395,8 +391,7 @@ impl std::str::FromStr for Secret {
 }
 
 /// The CPU features that a native workload sees. Every backup's host needs all of them.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 pub enum CpuModel {
     /// The features that all hosts of the cluster have when the workload starts
     #[default]
@@ -416,23 +411,22 @@ pub enum CpuModel {
 }
 
 /// A virtual machine of either architecture.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct VmSpec {
     /// For RISC-V, an uncompressed Linux `Image` or an S-mode ELF file. For KVM, a `bzImage`.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub kernel: Option<PathBuf>,
     /// The initial RAM disk.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub initrd: Option<PathBuf>,
     /// The kernel command line.
     pub append: Option<String>,
     /// Firmware (ELF or flat) that starts in M-mode. RISC-V only.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub bios: Option<PathBuf>,
     /// A machine snapshot to resume. Under a daemon only the first start uses it; later starts boot `kernel`.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,
     /// The number of virtual CPUs: 1 to 8 for RISC-V, 1 to 32 for KVM.
     pub cpus: u32,
@@ -471,8 +465,7 @@ impl Default for VmSpec {
 }
 
 /// What executes RISC-V instructions. The guest cannot observe the choice, so replicas may differ in it.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Engine {
     /// The reference implementation; works on every host
@@ -482,8 +475,7 @@ pub enum Engine {
 }
 
 /// What happens to a VM when its guest resets or panics.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnExit {
     /// Reboot in place and stay protected

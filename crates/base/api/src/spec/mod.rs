@@ -44,8 +44,7 @@ use std::str::FromStr;
 pub const VERSION: u32 = 1;
 
 /// What a workload is and how it is protected. [`Spec::validate`] checks what the types cannot.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default, remote = "Self")]
 pub struct Spec {
     /// The version of this format.
@@ -206,8 +205,7 @@ impl Spec {
 }
 
 /// How the guest's clock advances.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Clock {
     /// Follow the host's clock
@@ -242,12 +240,11 @@ impl fmt::Display for Seed {
 serde_as_text!(Seed);
 
 /// Recordings of the recent execution, for `pollux debug` and `pollux snapshot restore`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct History {
     /// The directory for the recordings. Under a daemon, a replica uses the subdirectory with its host's name.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub dir: PathBuf,
     /// The space that all recordings may take; the oldest are removed first.
     #[serde(default = "History::default_keep")]
@@ -287,8 +284,7 @@ impl History {
 }
 
 /// Defaults for the flags of `pollux observe watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Watch {
     /// The time between two checks. The default is 1s.

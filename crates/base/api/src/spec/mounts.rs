@@ -23,14 +23,13 @@ pub fn normalize_target(target: &str) -> String {
 }
 
 /// A persistent file system of a native workload, which is kept in a disk image.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Volume {
     /// The volume of the cluster with this name, which is created if needed and outlives the workload.
     pub name: Option<String>,
     /// The image, which is created if it does not exist. Without it, a daemon provides one.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     #[serde(skip_serializing_if = "is_empty_path")]
     pub source: PathBuf,
     /// The absolute path at which the whole volume is mounted, writable. It excludes `mount`.
@@ -55,8 +54,7 @@ fn is_empty_path(path: &std::path::Path) -> bool {
 }
 
 /// One place at which a container sees a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct VolumeMount {
     /// The container's name, if the workload has `container` tables.
@@ -72,16 +70,15 @@ pub struct VolumeMount {
 }
 
 /// A directory or a file of the host on which the command runs.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct HostFiles {
     /// Where `pollux run`, `apply` and `compose up` read the files.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[schema(value_type = String)]
     pub path: PathBuf,
     /// The files as a tar archive, which those commands create. Its first entry is `.` for a directory; otherwise its
     /// only entry is the file.
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[schema(value_type = Option<String>)]
     pub archive: Option<PathBuf>,
     /// The name of the machine on which they have read the files. There, `pollux start` and `restart` read them again
     /// for the user who has named them.
@@ -97,8 +94,7 @@ impl HostFiles {
 }
 
 /// Read-only files of the host in a container.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Bind {
     /// The absolute path of the mount point.
@@ -108,8 +104,7 @@ pub struct Bind {
 }
 
 /// A directory in the workload's memory, which is empty at each start of its container.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Tmpfs {
     /// The absolute path of the mount point.

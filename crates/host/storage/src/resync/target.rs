@@ -10,7 +10,7 @@
 
 use super::{Checksummer, ResyncError, extent_count};
 use crate::commit::{self, DiskFormat};
-#[cfg(any(test, feature = "fault-injection"))]
+#[cfg(any(test, debug_assertions))]
 use crate::fault::DiskFaults;
 use crate::image::DiskImage;
 use crate::label::{self, DiskLabel};
@@ -62,7 +62,7 @@ pub struct ResyncTarget {
     syncs: BTreeMap<SlotId, JoinHandle<io::Result<()>>>,
     /// Read-only images that were reopened for writing, so that the resync can fill them.
     temporarily_writable: Vec<SlotId>,
-    #[cfg(any(test, feature = "fault-injection"))]
+    #[cfg(any(test, debug_assertions))]
     faults: Option<DiskFaults>,
 }
 
@@ -89,7 +89,7 @@ impl ResyncTarget {
             unsynced_bytes: 0,
             syncs: BTreeMap::new(),
             temporarily_writable: Vec::new(),
-            #[cfg(any(test, feature = "fault-injection"))]
+            #[cfg(any(test, debug_assertions))]
             faults: DiskFaults::from_env(),
         }
     }
@@ -443,7 +443,7 @@ impl ResyncTarget {
         }
         self.begin_writing()?;
         let image = find_image(&self.disks, slot)?;
-        #[cfg(any(test, feature = "fault-injection"))]
+        #[cfg(any(test, debug_assertions))]
         if let Some(faults) = &self.faults {
             faults.inject(&op, image).map_err(write_error(image, offset))?;
         }

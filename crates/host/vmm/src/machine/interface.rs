@@ -115,7 +115,7 @@ pub trait MachineFactory {
     /// Fails if a VM's image is missing, or if a volume cannot be created or is not intact.
     fn create_disks(&self) -> Result<()>;
     /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot. `common_cpu` is
-    /// [`HostSettings::common_cpu`].
+    /// [`crate::HostSettings::common_cpu`].
     ///
     /// Fails if a boot file or the snapshot cannot be read or does not fit `spec`, or if this host cannot create the
     /// machine.

@@ -4,5 +4,5 @@ pub(crate) mod file_memory;
 pub(crate) mod fork;
 mod heap;
 pub(crate) mod merged_memory;
-#[cfg(feature = "fault-injection")]
+#[cfg(debug_assertions)]
 pub(crate) mod trace;
