@@ -5,29 +5,29 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
-#[path = "../../crates/machines/jit/tests/fuzz/asm.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/asm.rs"]
 mod asm;
-#[path = "../../crates/machines/jit/tests/fuzz/boot.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/boot.rs"]
 mod boot;
-#[path = "../../crates/machines/jit/tests/fuzz/choose.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/choose.rs"]
 mod choose;
-#[path = "../../crates/machines/jit/tests/fuzz/duel.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/duel.rs"]
 mod duel;
-#[path = "../../crates/machines/jit/tests/fuzz/layout.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/layout.rs"]
 mod layout;
-#[path = "../../crates/machines/jit/tests/fuzz/numbers.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/numbers.rs"]
 mod numbers;
-#[path = "../../crates/machines/jit/tests/fuzz/privileged.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/privileged.rs"]
 mod privileged;
 #[path = "../../tests/prng.rs"]
 mod prng;
-#[path = "../../crates/machines/jit/tests/fuzz/program.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/program.rs"]
 mod program;
-#[path = "../../crates/machines/jit/tests/fuzz/straight.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/straight.rs"]
 mod straight;
-#[path = "../../crates/machines/jit/tests/fuzz/tangled.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/tangled.rs"]
 mod tangled;
-#[path = "../../crates/machines/jit/tests/fuzz/trace.rs"]
+#[path = "../../crates/vm/jit/tests/fuzz/trace.rs"]
 mod trace;
 
 /// A random number generator that returns the fuzzer's bytes first, and then a seeded sequence.

@@ -3,11 +3,11 @@
 //! An input with an even first byte is a list of a guest's operations.
 #![no_main]
 
-#[path = "../../crates/machines/libos/tests/hostile/drive.rs"]
+#[path = "../../crates/native/libos/tests/hostile/drive.rs"]
 mod drive;
 #[path = "../../tests/prng.rs"]
 mod prng;
-#[path = "../../crates/machines/libos/tests/hostile/syscalls.rs"]
+#[path = "../../crates/native/libos/tests/hostile/syscalls.rs"]
 mod syscalls;
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};

@@ -2,13 +2,13 @@
 #![no_main]
 #![allow(dead_code)]
 
-#[path = "../../crates/machines/libos/tests/hostile/drive.rs"]
+#[path = "../../crates/native/libos/tests/hostile/drive.rs"]
 mod drive;
-#[path = "../../crates/machines/libos/tests/network/exercise.rs"]
+#[path = "../../crates/native/libos/tests/network/exercise.rs"]
 mod exercise;
-#[path = "../../crates/machines/libos/tests/network/frames.rs"]
+#[path = "../../crates/native/libos/tests/network/frames.rs"]
 mod frames;
-#[path = "../../crates/machines/libos/tests/network/machine.rs"]
+#[path = "../../crates/native/libos/tests/network/machine.rs"]
 mod machine;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

@@ -10,7 +10,7 @@ use pollux_observer::Kernel;
 use pollux_observer::detect::Thresholds;
 use pollux_observer::detect::watch::Watch;
 
-#[path = "../../crates/machines/observer/tests/toy/mod.rs"]
+#[path = "../../crates/observe/observer/tests/toy/mod.rs"]
 mod toy;
 
 /// The maximum number of edits per input.

@@ -3,9 +3,9 @@
 #![no_main]
 
 // The crate `pollux-runner` would also compile the decoder for all of the library OS's types.
-#[path = "../../crates/machines/runner/src/decoder.rs"]
+#[path = "../../crates/native/runner/src/decoder.rs"]
 mod decoder;
-#[path = "../../crates/machines/runner/tests/decoder/sample.rs"]
+#[path = "../../crates/native/runner/tests/decoder/sample.rs"]
 mod sample;
 
 use sample::Sample;

@@ -3,10 +3,10 @@
 //!
 //! Each target lists its invariants in its own header.
 
-#[path = "../../crates/machines/riscv/tests/harness/bounds.rs"]
+#[path = "../../crates/vm/riscv/tests/harness/bounds.rs"]
 mod bounds;
 pub mod choices;
-#[path = "../../crates/machines/riscv/tests/harness/driver.rs"]
+#[path = "../../crates/vm/riscv/tests/harness/driver.rs"]
 #[allow(dead_code)]
 mod driver;
 pub mod exercise;

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const RELEASED: &str = "tests/released-formats.txt";
 const SCHEMA_DIRECTORY: &str = "tests/golden/schemas";
 /// The golden files of features in preview: the observers and RISC-V VMs.
-const PREVIEW_DIRECTORIES: [&str; 2] = ["crates/core/view/", "crates/machines/riscv/"];
+const PREVIEW_DIRECTORIES: [&str; 2] = ["crates/core/view/", "crates/vm/riscv/"];
 
 fn is_stable_golden_file(path: &str) -> bool {
     path.contains("tests/golden/") && !PREVIEW_DIRECTORIES.iter().any(|directory| path.starts_with(directory))

@@ -17,7 +17,7 @@ const EXEMPT: [&str; 2] = ["tests", "xtask"];
 /// The generated crate that unifies features.
 const WORKSPACE_HACK: &str = "pollux-workspace-hack";
 /// The directories below `crates/`, from the lowest layer to the highest.
-const LAYERS: [&str; 6] = ["core", "base", "machines", "host", "apps", "dev"];
+const LAYERS: [&str; 8] = ["core", "base", "native", "vm", "observe", "host", "apps", "dev"];
 
 /// For each crate or module, those that it depends on.
 pub(super) type Edges = BTreeMap<String, BTreeSet<String>>;

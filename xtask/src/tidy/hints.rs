@@ -9,7 +9,7 @@ const LIST: &str = "crates/host/vmm/src/hints.rs";
 const PRINTER: &str = "crates/apps/cli/src/errors.rs";
 /// These print their text directly, or check such output.
 const EXEMPT: [&str; 4] =
-    [PRINTER, "crates/apps/cli/tests/", "crates/dev/", "crates/machines/libos/src/fs/volume/host_files.rs"];
+    [PRINTER, "crates/apps/cli/tests/", "crates/dev/", "crates/native/libos/src/fs/volume/host_files.rs"];
 
 pub(crate) fn check(tree: &Tree) -> Problems {
     let mut problems = Problems::new();

@@ -3,7 +3,7 @@
 
 use super::{Problems, tree::Tree};
 
-const ROOT: &str = "crates/machines/libos/src/";
+const ROOT: &str = "crates/native/libos/src/";
 /// From the lowest to the highest. A module that is not listed is shared by all, and lies below them.
 const LAYERS: [&str; 16] = [
     "signal",

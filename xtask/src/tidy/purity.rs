@@ -13,15 +13,15 @@ pub(crate) const PURE: &[&str] = &[
     "core/protocol",
     "core/arbiter",
     "core/replica",
-    "machines/isa",
-    "machines/riscv",
-    "machines/codegen",
-    "machines/libos",
-    "machines/volume",
+    "vm/isa",
+    "vm/riscv",
+    "vm/codegen",
+    "native/libos",
+    "native/volume",
     "core/cluster",
-    "machines/observer",
+    "observe/observer",
     "core/view",
-    "machines/replay",
+    "observe/replay",
 ];
 
 /// Finds pure crates whose root lacks one of the two attributes.

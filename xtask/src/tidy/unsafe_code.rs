@@ -9,11 +9,11 @@ const ALLOWED: [&str; 9] = [
     "crates/base/sandbox/src/sys.rs",
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
-    "crates/machines/jit/src/memory.rs",
-    "crates/machines/jit/src/enter.rs",
-    "crates/machines/native/src/sandbox/sys/",
-    "crates/machines/native/src/sys/",
-    "crates/machines/kvm/src/sys/",
+    "crates/vm/jit/src/memory.rs",
+    "crates/vm/jit/src/enter.rs",
+    "crates/native/native/src/sandbox/sys/",
+    "crates/native/native/src/sys/",
+    "crates/vm/kvm/src/sys/",
     "guests/orbit/orbit.rs",
 ];
 

@@ -4,16 +4,16 @@
 #![allow(unreachable_pub, reason = "the macros of the harness generate public items")]
 
 // These helpers of the tests need `pollux_libos`, `linux_raw_sys` and `smoltcp`.
-#[path = "../../../machines/libos/tests/hostile/drive.rs"]
+#[path = "../../../native/libos/tests/hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
-#[path = "../../../machines/libos/tests/network/frames.rs"]
+#[path = "../../../native/libos/tests/network/frames.rs"]
 #[allow(dead_code)]
 mod frames;
-#[path = "../../../machines/libos/tests/network/link.rs"]
+#[path = "../../../native/libos/tests/network/link.rs"]
 #[allow(dead_code)]
 mod link;
-#[path = "../../../machines/libos/tests/network/machine.rs"]
+#[path = "../../../native/libos/tests/network/machine.rs"]
 #[allow(dead_code)]
 mod machine;
 

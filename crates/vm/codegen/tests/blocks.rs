@@ -294,7 +294,7 @@ fn listings_match_golden_files() {
     assert!(
         changed.is_empty(),
         "the generated code changed; review it with: POLLUX_BLESS=1 cargo test -p pollux-codegen \
-         --test blocks && git diff crates/machines/codegen/tests/blocks\n{}",
+         --test blocks && git diff crates/vm/codegen/tests/blocks\n{}",
         changed.join("\n")
     );
 }

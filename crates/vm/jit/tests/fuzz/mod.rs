@@ -8,7 +8,7 @@
 //! - `duel` runs both machines and finds the instruction where they diverge, and `trace` prints the instructions before
 //!   that point.
 //!
-//! The interpreter is the reference. Its own tests are in `crates/machines/riscv`.
+//! The interpreter is the reference. Its own tests are in `crates/vm/riscv`.
 
 #![allow(dead_code, unreachable_pub, reason = "each test module uses only some of these helpers")]
 
