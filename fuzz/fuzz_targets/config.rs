@@ -7,9 +7,9 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included source is fuzzed")]
 
-#[path = "../../crates/host/switch/src/config.rs"]
+#[path = "../../crates/host/gateway/src/config.rs"]
 mod config;
-#[path = "../../crates/host/switch/src/egress.rs"]
+#[path = "../../crates/host/gateway/src/egress.rs"]
 mod egress;
 #[path = "../../crates/host/registry/src/name.rs"]
 mod image_name;

@@ -7,41 +7,41 @@
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included sources is fuzzed")]
 
-#[path = "../../crates/host/switch/src/cluster.rs"]
+#[path = "../../crates/host/gateway/src/cluster.rs"]
 mod cluster;
-#[path = "../../crates/host/switch/src/config.rs"]
+#[path = "../../crates/host/gateway/src/config.rs"]
 mod config;
-#[path = "../../crates/host/switch/src/conntrack/mod.rs"]
+#[path = "../../crates/host/gateway/src/conntrack/mod.rs"]
 mod conntrack;
-#[path = "../../crates/host/switch/src/control.rs"]
+#[path = "../../crates/host/gateway/src/control.rs"]
 mod control;
-#[path = "../../crates/host/switch/src/egress.rs"]
+#[path = "../../crates/host/gateway/src/egress.rs"]
 mod egress;
-#[path = "../../crates/host/switch/src/fabric.rs"]
+#[path = "../../crates/host/gateway/src/fabric.rs"]
 mod fabric;
-#[path = "../../crates/host/switch/src/flow_sharing.rs"]
+#[path = "../../crates/host/gateway/src/flow_sharing.rs"]
 mod flow_sharing;
-#[path = "../../crates/host/switch/src/forwards.rs"]
+#[path = "../../crates/host/gateway/src/forwards.rs"]
 mod forwards;
-#[path = "../../crates/host/switch/src/gateway/mod.rs"]
+#[path = "../../crates/host/gateway/src/gateway/mod.rs"]
 mod gateway;
-#[path = "../../crates/host/switch/src/mesh.rs"]
+#[path = "../../crates/host/gateway/src/mesh.rs"]
 mod mesh;
-#[path = "../../crates/host/switch/src/offload.rs"]
+#[path = "../../crates/host/gateway/src/offload.rs"]
 mod offload;
-#[path = "../../crates/host/switch/src/owners.rs"]
+#[path = "../../crates/host/gateway/src/owners.rs"]
 mod owners;
-#[path = "../../crates/host/switch/src/poller.rs"]
+#[path = "../../crates/host/gateway/src/poller.rs"]
 mod poller;
-#[path = "../../crates/host/switch/src/port.rs"]
+#[path = "../../crates/host/gateway/src/port.rs"]
 mod port;
-#[path = "../../crates/host/switch/src/stats.rs"]
+#[path = "../../crates/host/gateway/src/stats.rs"]
 mod stats;
-#[path = "../../crates/host/switch/src/stream.rs"]
+#[path = "../../crates/host/gateway/src/stream.rs"]
 mod stream;
-#[path = "../../crates/host/switch/src/switch.rs"]
+#[path = "../../crates/host/gateway/src/switch.rs"]
 mod switch;
-#[path = "../../crates/host/switch/src/wire.rs"]
+#[path = "../../crates/host/gateway/src/wire.rs"]
 mod wire;
 
 use config::Config;

@@ -6,7 +6,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_switch::{StaticLease, Translation, echo, offload};
+use pollux_gateway::{StaticLease, Translation, echo, offload};
 
 fuzz_target!(|frame: &[u8]| {
     let lease = |address: [u8; 4], router: Option<[u8; 4]>| StaticLease {

@@ -63,6 +63,6 @@ mod tests {
         };
         assert_eq!(check("core/types", "#![no_std]\n#![forbid(unsafe_code)]"), 0);
         assert_eq!(check("core/types", "#![cfg_attr(not(test), no_std)]\n#![deny(unsafe_code)]"), 2);
-        assert_eq!(check("host/switch", ""), 0);
+        assert_eq!(check("host/gateway", ""), 0);
     }
 }

@@ -27,8 +27,8 @@ use crate::poller::FdSet;
 use crate::queue::MAX_QUEUED_BYTES;
 use announcer::{Announcer, Reaction};
 use device_control::Operation;
+use pollux_gateway::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
 use pollux_replica::Event;
-use pollux_switch::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
 use pollux_types::{Frames, Hint, SlotId};
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};
@@ -75,7 +75,7 @@ pub enum Addressing {
 pub enum NetError {
     /// The switch is unreachable.
     #[error(transparent)]
-    Switch(#[from] pollux_switch::PortError),
+    Switch(#[from] pollux_gateway::PortError),
     /// The TAP device cannot be opened.
     #[error("cannot open the TAP device {name}: {source}")]
     Tap { name: String, source: std::io::Error },

@@ -57,7 +57,7 @@ pub fn confine_gateway(files: GatewayFiles) -> Result<Broker> {
     sandbox.allow(files.directory, Access::Read);
     // A workload may publish any port later.
     sandbox.capabilities = CapabilitySet::NET_BIND_SERVICE;
-    let inputs = vec![pollux_switch::RESOLV_CONF.into()];
+    let inputs = vec![pollux_gateway::RESOLV_CONF.into()];
     let settings = Settings {
         scope: Scope::Gateway,
         trust_dir: files.trust_dir,
@@ -111,7 +111,7 @@ fn replica_paths(spec: &Spec, host: &HostSettings, role: RoleFiles<'_>) -> Allow
     let mut paths = AllowedPaths {
         listeners: vec![host.socket.clone()],
         servers: Vec::new(),
-        inputs: vec![AddressFile::path(runners.host_dir()), pollux_switch::RESOLV_CONF.into()],
+        inputs: vec![AddressFile::path(runners.host_dir()), pollux_gateway::RESOLV_CONF.into()],
         input_directories: vec![runners.directory()],
         outputs: Vec::from_iter(role.recording.map(PathBuf::from)),
     };
@@ -119,7 +119,7 @@ fn replica_paths(spec: &Spec, host: &HostSettings, role: RoleFiles<'_>) -> Allow
         paths.listeners.push(shared_port::socket_path(host_dir, name));
     }
     if let Some(gateway) = &host.gateway_socket {
-        paths.servers.push(Server { path: gateway.clone(), preamble: pollux_switch::owner_preamble(&spec.name) });
+        paths.servers.push(Server { path: gateway.clone(), preamble: pollux_gateway::owner_preamble(&spec.name) });
     }
     if !spec.ports.is_empty() {
         paths.listeners.push(host.switch_socket());

@@ -4,7 +4,7 @@
 
 use pollux_api::spec::{self, Port, Protocol};
 use pollux_fs::FileVersion;
-use pollux_switch::{ClusterAddresses, EgressRule, IpNetwork, Proto, SharedAddresses, Subnet};
+use pollux_gateway::{ClusterAddresses, EgressRule, IpNetwork, Proto, SharedAddresses, Subnet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;

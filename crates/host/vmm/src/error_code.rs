@@ -21,8 +21,8 @@ pub fn error_code(error: &(dyn Error + 'static)) -> Option<ErrorCode> {
             pollux_riscv::snapshot::SnapshotError, pollux_riscv::board::BootError;
         DiskError: pollux_storage::image::DiskError, pollux_storage::volume::VolumeError, pollux_storage::label::LabelError;
         ImageError: pollux_image::ImageError;
-        NetworkError: pollux_io::net::NetError, pollux_io::link::LinkError, pollux_switch::SwitchError,
-            pollux_switch::PortError;
+        NetworkError: pollux_io::net::NetError, pollux_io::link::LinkError, pollux_gateway::SwitchError,
+            pollux_gateway::PortError;
         TrustError: pollux_trust::JoinError, pollux_trust::ConnectError, pollux_trust::TrustError;
         StoreUnavailable: pollux_store::StoreError, pollux_store::directory::DirectoryError;
     }

@@ -1,14 +1,14 @@
 //! Tests a NIC against a real switch: reconnection after the switch restarts, and fencing when the peer may
 //! have taken over.
 
-#[path = "../../switch/tests/common/link.rs"]
+#[path = "../../gateway/tests/common/link.rs"]
 mod link;
 
 use link::FaultyLink;
+use pollux_gateway::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchError};
 use pollux_io::clock;
 use pollux_io::net::{Addressing, NetTarget, Nic, rarp_announcement};
 use pollux_replica::{Event, HostIo, HostTime};
-use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchError};
 use pollux_types::{Frames, Generation, Output};
 use pollux_vmm::host_io::SystemIo;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! The network of replicas that a test starts without a daemon: a switch on a thread of the test's process.
 
 use pollux_api::spec::Port;
-use pollux_switch::{Config, StopHandle, SwitchError};
+use pollux_gateway::{Config, StopHandle, SwitchError};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -30,7 +30,7 @@ impl Switch {
     pub fn start_with(dir: &Path, ports: &[Port], configure: impl FnOnce(&mut Config)) -> Self {
         let mut config = pollux_vmm::publish::switch_config(socket(dir), ports);
         configure(&mut config);
-        let switch = pollux_switch::Switch::bind(config).expect("bind the switch");
+        let switch = pollux_gateway::Switch::bind(config).expect("bind the switch");
         let published = switch.bound().forwards.clone();
         let stop_handle = StopHandle::new().expect("create the stop handle");
         let thread = std::thread::spawn({

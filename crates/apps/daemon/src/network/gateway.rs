@@ -11,7 +11,7 @@ use pollux_api::server::{self, HandlerResult};
 use pollux_api::shared_port::{self, SharedListener};
 use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, Response, wire};
 use pollux_fs::FileVersion;
-use pollux_switch::{Control, Remote, StopHandle, Switch};
+use pollux_gateway::{Control, Remote, StopHandle, Switch};
 use pollux_trust::{Accepted, ConnectError, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
 use pollux_vmm::broker::Broker;
 use pollux_vmm::confinement::{self, GatewayFiles};
@@ -77,9 +77,9 @@ pub fn confine_gateway(dir: &HostDir) -> Result<Broker, Error> {
 /// bound or a thread cannot be started, or if the switch fails.
 pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     let address = config.network.gateway.ok_or_else(|| io::Error::other("this host has no gateway address"))?;
-    let mut switch = pollux_switch::Config::new(plan::path(&dir, PORT_SOCKET));
+    let mut switch = pollux_gateway::Config::new(plan::path(&dir, PORT_SOCKET));
     let subnet = Subnet::of(address);
-    switch.subnet = pollux_switch::Subnet { network: address.ip, prefix: address.prefix };
+    switch.subnet = pollux_gateway::Subnet { network: address.ip, prefix: address.prefix };
     switch.gateway = subnet.router().ip;
     switch.dns = Some(subnet.resolver());
     switch.cluster_address = Some(address.ip);

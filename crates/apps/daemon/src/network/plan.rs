@@ -6,7 +6,7 @@ use crate::store::records::{ClusterRecords, StoredWorkload, WorkloadRecord};
 use pollux_api::Spec;
 use pollux_api::spec::{Destination, InterfaceAddress, Port};
 use pollux_cluster::{DesiredState, Host, WorkloadName};
-use pollux_switch::{Directory, Forward};
+use pollux_gateway::{Directory, Forward};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -23,7 +23,7 @@ impl FromStr for Subnet {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let subnet = text.parse().ok().filter(|subnet: &pollux_switch::Subnet| (16..=26).contains(&subnet.prefix));
+        let subnet = text.parse().ok().filter(|subnet: &pollux_gateway::Subnet| (16..=26).contains(&subnet.prefix));
         let subnet = subnet.map(|subnet| Self::of(InterfaceAddress { ip: subnet.network, prefix: subnet.prefix }));
         let is_valid = |subnet: &Self| subnet.router.to_string().parse::<InterfaceAddress>().is_ok();
         subnet.filter(is_valid).ok_or_else(|| "expected ADDRESS/PREFIX with a prefix of 16 to 26".into())
@@ -33,7 +33,7 @@ impl FromStr for Subnet {
 impl Subnet {
     /// The network that contains `address`.
     pub(super) fn of(address: InterfaceAddress) -> Self {
-        let mask = pollux_switch::Subnet { network: address.ip, prefix: address.prefix }.mask();
+        let mask = pollux_gateway::Subnet { network: address.ip, prefix: address.prefix }.mask();
         Self { router: InterfaceAddress { ip: ((address.ip & mask).to_bits() + 2).into(), ..address } }
     }
 

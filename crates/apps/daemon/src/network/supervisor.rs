@@ -256,7 +256,7 @@ pub(super) fn faults_of(status: GatewayStatus) -> Vec<HostFault> {
         let cause = format!("the gateway has no link to {host}, and reaches it through another host");
         faults.push(HostFault::new(None, cause, FIREWALL_HINT.into()));
     }
-    if status.connections >= pollux_switch::connection_share(status.max_connections, status.connections) {
+    if status.connections >= pollux_gateway::connection_share(status.max_connections, status.connections) {
         let cause = format!("the gateway is near its limit of {} connections", status.max_connections);
         let hint = "spread the clients over the hosts, or raise the daemon's limit of open files".into();
         faults.push(HostFault::new(None, cause, hint));

@@ -1,15 +1,15 @@
 //! Carries the connections of this node's clients to one set.
 //!
-//! A tunnel is an ingress gateway of `pollux-switch`: a TCP stack, with a TLS link to the gateway in each of the set's
+//! A tunnel is an ingress gateway of `pollux-gateway`: a TCP stack, with a TLS link to the gateway in each of the set's
 //! pods. It follows the newest generation that a pod advertises.
 //!
 //! Invariant: each set has its own switch, its own key and its own trusted keys, so its users cannot affect another set.
 
 use crate::ports::SetName;
 use anyhow::Result;
+use pollux_gateway::{Control, Directory, Forward, Proto, StopHandle, Subnet, Switch};
 use pollux_kubernetes::Member;
 use pollux_kubernetes::pod::{GUEST_ADDRESS, LINK_PORT, ROUTER_ADDRESS, SUBNET, SUBNET_PREFIX};
-use pollux_switch::{Control, Directory, Forward, Proto, StopHandle, Subnet, Switch};
 use pollux_trust::{KnownPeers, Peer, Role, Service, Trust};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -65,7 +65,7 @@ impl Tunnel {
         let key_path = directory.path().join("key.pem");
         let mut key_file = File::options().write(true).create_new(true).mode(0o600).open(key_path)?;
         key_file.write_all(set.gateway_key(&identity.secret).pem.as_bytes())?;
-        let switch = Switch::bind(pollux_switch::Config {
+        let switch = Switch::bind(pollux_gateway::Config {
             subnet: Subnet { network: SUBNET, prefix: SUBNET_PREFIX },
             gateway: ROUTER_ADDRESS,
             cluster_address: Some(identity.ip),
@@ -75,7 +75,7 @@ impl Tunnel {
             nat: false,
             // A pod accepts only frames with this gateway's own address.
             shows_clients: false,
-            ..pollux_switch::Config::new(directory.path().join("ports.sock"))
+            ..pollux_gateway::Config::new(directory.path().join("ports.sock"))
         })?;
         let (routes, new_routes) = channel();
         let links = Links {

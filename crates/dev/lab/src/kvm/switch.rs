@@ -1,7 +1,7 @@
 //! The network of two replicas without a daemon: a switch on a thread of this process, which outlives both.
 
 use anyhow::{Context, Result};
-use pollux_switch::{StopHandle, Switch};
+use pollux_gateway::{StopHandle, Switch};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -4,7 +4,7 @@
 //! ARP requests from the guest's address to its neighbors. Each neighbor that replies gets an echo request, because a
 //! switch may pass ARP and drop IP. Its reply proves both directions. Performs no I/O.
 
-use pollux_switch::echo;
+use pollux_gateway::echo;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@
 //!
 //! Source: netlink(7), rtnetlink(7).
 
-use pollux_switch::IpNetwork;
+use pollux_gateway::IpNetwork;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 use std::io;

@@ -1,7 +1,7 @@
 //! A NIC on a port of the user-space switch: its stream, and the thread that sends heartbeats and reconnects.
 
 use super::{Attachment, Connection, lock};
-use pollux_switch::{HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, offload};
+use pollux_gateway::{HEARTBEAT_INTERVAL, PortClient, PortError, PortMonitor, PortReceiver, PortSender, offload};
 use pollux_types::{Frame, Frames, Hint};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};

@@ -8,6 +8,7 @@ use crate::host_settings::HostSettings;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Machine, MachineKind, Net};
+use pollux_gateway::{EgressRule, StaticLease, Subnet, Translation};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::net::{Addressing, DeviceGrant, NetTarget, Nic, TapConfig};
@@ -17,7 +18,6 @@ use pollux_replica::Event;
 use pollux_storage::commit::DiskFormat;
 use pollux_storage::image::DiskImage;
 use pollux_storage::scrub::Scrubber;
-use pollux_switch::{EgressRule, StaticLease, Subnet, Translation};
 use pollux_types::{ConsoleId, SlotId};
 
 const DNS_PORT: u16 = 53;

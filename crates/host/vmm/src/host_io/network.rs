@@ -2,10 +2,10 @@
 
 use super::SystemIo;
 use pollux_api::HostFitness;
+use pollux_gateway::MacRegistration;
 use pollux_io::clock;
 use pollux_io::net::{Addressing, NetError, NetPort, NetTarget, Nic};
 use pollux_replica::{Event, HostTime};
-use pollux_switch::MacRegistration;
 use pollux_types::{Frames, Generation, SlotId};
 use std::time::Duration;
 

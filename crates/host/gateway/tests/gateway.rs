@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn add_echo_forward(config: &mut pollux_switch::Config) {
-    config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, ECHO_PORT)];
+fn add_echo_forward(config: &mut pollux_gateway::Config) {
+    config.forwards = vec![pollux_gateway::Forward::loopback(pollux_gateway::Proto::Tcp, ECHO_PORT)];
 }
 
 /// Runs `guest` until the `host` thread finishes, and returns the thread's result.
@@ -136,7 +136,7 @@ fn concurrent_connections_are_isolated() {
 #[test]
 fn reset_propagates_both_ways() {
     let switch = start_switch(|config| {
-        config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, 9000)];
+        config.forwards = vec![pollux_gateway::Forward::loopback(pollux_gateway::Proto::Tcp, 9000)];
     });
     let mut guest = Guest::with_lease(1, port(switch.connect()));
     let handle = guest.connect((GATEWAY, 1), 1); // Creates a socket that is reused as a listener below.
@@ -338,7 +338,7 @@ fn outbound_udp_and_dns_round_trip() {
 #[test]
 fn udp_forward_routes_replies_to_clients() {
     let switch = start_switch(|config| {
-        config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT)];
+        config.forwards = vec![pollux_gateway::Forward::loopback(pollux_gateway::Proto::Udp, ECHO_PORT)];
     });
     let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
@@ -479,7 +479,9 @@ fn clients_of_one_guest_leave_connections_for_another() {
     const LIMIT: usize = 40;
     let switch = start_switch(|config| {
         add_echo_forward(config);
-        config.forwards.push(pollux_switch::Forward { guest: Some(Ipv4Addr::new(10, 0, 2, 16)), ..config.forwards[0] });
+        config
+            .forwards
+            .push(pollux_gateway::Forward { guest: Some(Ipv4Addr::new(10, 0, 2, 16)), ..config.forwards[0] });
         config.max_tcp_flows = LIMIT;
     });
     let mut paused = Guest::with_lease(1, port(switch.connect()));

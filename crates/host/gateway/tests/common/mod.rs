@@ -6,7 +6,7 @@
 
 pub mod link;
 
-use pollux_switch::{
+use pollux_gateway::{
     BoundAddresses, Config, MacRegistration, PortClient, PortMonitor, PortSender, Stats, StopHandle, Switch,
     SwitchError,
 };
@@ -84,7 +84,7 @@ pub fn port(client: PortClient) -> Port {
         let mut frame = Vec::new();
         let mut is_open = true;
         while is_open && receiver.recv(&mut frame).is_ok() {
-            pollux_switch::offload::to_plain_frames(&frame, |frame| is_open = tx.send(frame).is_ok());
+            pollux_gateway::offload::to_plain_frames(&frame, |frame| is_open = tx.send(frame).is_ok());
         }
     });
     Port { sender, frames, closer }

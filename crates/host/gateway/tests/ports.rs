@@ -2,7 +2,7 @@
 use crate::common;
 use crate::common::link::FaultyLink;
 use crate::common::{GATEWAY_MAC, Guest, Port, gratuitous_arp, port, start_switch};
-use pollux_switch::{
+use pollux_gateway::{
     Config, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, PortClient, PortError, Switch,
     SwitchError,
 };
@@ -155,7 +155,7 @@ fn port_with_an_owner_cannot_register_for_another_workload() {
     let switch = start_switch(|_| {});
     for (workload, is_closed) in [(b"web", false), (b"dns", true)] {
         let mut stream = UnixStream::connect(&switch.bound.listen).unwrap();
-        stream.write_all(&[&pollux_switch::owner_preamble("web")[..], b"PLXP\x05\0\0\0"].concat()).unwrap();
+        stream.write_all(&[&pollux_gateway::owner_preamble("web")[..], b"PLXP\x05\0\0\0"].concat()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.read_exact(&mut [0; 8]).unwrap();
         let registration = [&0x8000_001a_u32.to_le_bytes()[..], &[1; 16], &MAC_A, &[0], workload].concat();

@@ -141,7 +141,7 @@ fn large_datagram_round_trips_through_nat() {
 
 #[test]
 fn large_datagram_round_trips_through_forward() {
-    let forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
+    let forward = pollux_gateway::Forward::loopback(pollux_gateway::Proto::Udp, ECHO_PORT);
     let switch = start_switch(|config| config.forwards = vec![forward]);
     let mut port = connect_guest(&switch);
     let (client, _) = host_socket();
@@ -231,7 +231,7 @@ fn fragments_between_guests_pass_unchanged() {
 #[test]
 fn response_comes_from_the_address_that_the_client_has_used() {
     for wildcard in ["0.0.0.0:0", "[::]:0"] {
-        let mut forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
+        let mut forward = pollux_gateway::Forward::loopback(pollux_gateway::Proto::Udp, ECHO_PORT);
         forward.host = wildcard.parse().unwrap();
         let switch = start_switch(|config| config.forwards = vec![forward]);
         let mut port = connect_guest(&switch);
