@@ -36,8 +36,8 @@ use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{
-    api, apply, cluster, compose, doctor, events, image, image_cache, inspect, list, manual, protection, replica, run,
-    runner, serve, session, snapshot, ssh, stats, status, volume, workload,
+    api, apply, cluster, compose, doctor, events, image, inspect, list, manual, protection, run, runner, serve,
+    session, snapshot, ssh, stats, status, volume, workload,
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
@@ -130,11 +130,11 @@ enum Command {
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// List the cached images, like `image ls`
-    Images(image_cache::ListArgs),
+    Images(image::cache::ListArgs),
     /// Download a container image, like `image pull`
-    Pull(image_cache::PullArgs),
+    Pull(image::cache::PullArgs),
     /// Remove container images
-    Rmi(image_cache::RemoveArgs),
+    Rmi(image::cache::RemoveArgs),
     /// Create, read, resize and check volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -290,13 +290,15 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
     }
     match command {
         Command::Run(args) => {
-            commands::image_installer::exit_with_parent();
+            commands::image::installer::exit_with_parent();
             return run::run(*args, global);
         }
         Command::HistoryWriter => Ok(pollux_vmm::history::run_writer_process()?),
         Command::Broker { .. } => pollux_vmm::broker::run_broker(),
         Command::Detector => pollux_diagnose::run_detector(),
-        Command::Replica { file, sha256, cgroup } => return replica::run(&file, sha256.as_deref(), cgroup.as_deref()),
+        Command::Replica { file, sha256, cgroup } => {
+            return serve::replica::run(&file, sha256.as_deref(), cgroup.as_deref());
+        }
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {
             return pollux_diagnose::debug(args, &global.diagnose_options()?);
@@ -321,7 +323,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Wait(args) => return workload::wait(&args, global),
         Command::Pause(args) => return workload::set_paused(&args, true, global),
         Command::Unpause(args) => return workload::set_paused(&args, false, global),
-        Command::Rmi(args) => return image_cache::remove(&args, global),
+        Command::Rmi(args) => return image::cache::remove(&args, global),
         Command::Ls(args) => list::list(&args, global),
         Command::Apply(args) => apply::run(*args, global),
         Command::Rollback(args) => apply::roll_back(&args, global),
@@ -330,8 +332,8 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Port(args) => inspect::port(&args, global),
         Command::Dashboard(args) => commands::dashboard::run(&args, global),
         Command::Events(args) => events::run(&args, global),
-        Command::Images(args) => image_cache::list(args, global),
-        Command::Pull(args) => image_cache::pull(&args, global),
+        Command::Images(args) => image::cache::list(args, global),
+        Command::Pull(args) => image::cache::pull(&args, global),
         Command::Logs(args) => commands::logs::run(&args, global),
         Command::Console(args) => session::console(&args.name, global),
         Command::Protect(args) => protection::protect(&args, global),

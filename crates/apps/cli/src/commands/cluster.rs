@@ -1,13 +1,20 @@
 //! `pollux cluster`: membership, hosts and jobs.
 
-use super::network::NetworkArgs;
-use super::{daemon, drain, recover, store, trust};
+pub mod drain;
+pub mod host_settings;
+pub mod network;
+pub mod recover;
+pub mod store;
+pub mod trust;
+
+use crate::commands::serve::daemon;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output;
 use crate::output::or_dash;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use network::NetworkArgs;
 use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job, StoreMoveRequest};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
@@ -61,7 +68,7 @@ pub enum ClusterCommand {
     /// Change or show this host's settings
     ///
     /// A change restarts the daemon, and the workloads keep running. `pollux serve daemon --address` changes the address.
-    Set(super::host_settings::SetArgs),
+    Set(host_settings::SetArgs),
     /// List the hosts
     Hosts,
     /// Move all replicas off a host while the workloads run, and make it refuse new connections
@@ -147,7 +154,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
             host.start_daemon_and_report(&daemon::as_owner(global, |global| join(&token, config, global))?, global)
         }
         ClusterCommand::Leave { force } => daemon::as_owner(global, |global| leave(force, global)),
-        ClusterCommand::Set(args) => super::host_settings::run(&args, global),
+        ClusterCommand::Set(args) => host_settings::run(&args, global),
         ClusterCommand::Hosts => hosts(&global.daemon()?.hosts()?, global),
         ClusterCommand::Drain(args) => drain::run(args, global),
         ClusterCommand::Remove { host, force } => {

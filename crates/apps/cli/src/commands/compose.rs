@@ -1,21 +1,29 @@
 //! `pollux compose`: reads the files of a project, and runs one of its commands.
 
-use super::compose_list::{self, PsArgs};
-use super::compose_logs::{ServiceLogOptions, print_logs};
-use super::compose_services::{self, DownArgs, select};
-use super::compose_up::{self, UpArgs};
-use super::{compose_images, image_cache, session};
+pub mod images;
+pub mod list;
+pub mod logs;
+pub mod services;
+pub mod up;
+pub mod volumes;
+
+use super::session;
+use crate::commands::image::cache;
 use crate::container::{PullPolicy, find_or_pull, open_store};
 use crate::global::GlobalArgs;
 use crate::host_files::{describe_bind, describe_volume};
 use crate::output::sanitize;
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use list::PsArgs;
+use logs::{ServiceLogOptions, print_logs};
 use pollux_api::spec::Machine;
 use pollux_api::{Error, ErrorCode, Interval};
 use pollux_compose::{Document, Project, Service, Sources, Variables, Workload};
+use services::{DownArgs, select};
 use std::io::IsTerminal;
 use std::path::PathBuf;
+use up::UpArgs;
 
 #[derive(Args, Debug)]
 pub struct ComposeArgs {
@@ -191,7 +199,7 @@ impl ComposeArgs {
             }
             result => result.unwrap_or(Project { name, ..Project::default() }),
         };
-        compose_services::keep_names(&mut project, global)?;
+        services::keep_names(&mut project, global)?;
         Ok(project)
     }
 }
@@ -201,24 +209,22 @@ pub fn run(args: &ComposeArgs, global: &GlobalArgs) -> Result<u8> {
     match &args.command {
         ComposeCommand::Up(up) => {
             let mut project = args.project(&up.services)?;
-            compose_services::keep_names(&mut project, global)?;
-            let started = compose_up::up(&project, up, global)?;
+            services::keep_names(&mut project, global)?;
+            let started = up::up(&project, up, global)?;
             if up.detach || up.wait { Ok(()) } else { attach(project, &started, global) }
         }
-        ComposeCommand::Down(down) => compose_services::down(&args.running_project(global)?, down, global),
-        ComposeCommand::Ps(ps) => compose_list::ps(&args.running_project(global)?, ps, global),
+        ComposeCommand::Down(down) => services::down(&args.running_project(global)?, down, global),
+        ComposeCommand::Ps(ps) => list::ps(&args.running_project(global)?, ps, global),
         ComposeCommand::Exec(exec_args) => return exec(&args.running_project(global)?, exec_args, global),
         ComposeCommand::Logs { options, services } => {
             print_logs(&select(&args.running_project(global)?, services, global)?, options, global)
         }
-        ComposeCommand::Start(start) => {
-            compose_services::start(&args.running_project(global)?, &start.services, global)
-        }
+        ComposeCommand::Start(start) => services::start(&args.running_project(global)?, &start.services, global),
         ComposeCommand::Stop(stop) => {
-            compose_services::stop(&args.running_project(global)?, &stop.services, stop.timeout, global)
+            services::stop(&args.running_project(global)?, &stop.services, stop.timeout, global)
         }
         ComposeCommand::Restart(restart) => {
-            compose_services::restart(&args.running_project(global)?, &restart.services, restart.timeout, global)
+            services::restart(&args.running_project(global)?, &restart.services, restart.timeout, global)
         }
         ComposeCommand::Pull(ServiceArgs { services }) => pull(&args.project(services)?, services, global),
         ComposeCommand::Build(build_args) => build(&args.project(&build_args.services)?, build_args, global),
@@ -262,7 +268,7 @@ fn pull(project: &Project, names: &[String], global: &GlobalArgs) -> Result<()> 
         if service.build.is_some() || service.pull_policy == Some(pollux_compose::PullPolicy::Never) {
             tracing::info!("the image of {} is not pulled, because of `build` or `pull_policy`", service.name);
         } else {
-            image_cache::print_container(&store, &find_or_pull(&store, &service.image, PullPolicy::Always)?, global)?;
+            cache::print_container(&store, &find_or_pull(&store, &service.image, PullPolicy::Always)?, global)?;
         }
     }
     Ok(())
@@ -274,7 +280,7 @@ fn build(project: &Project, args: &BuildArgs, global: &GlobalArgs) -> Result<()>
     options.extend(args.pull.then(|| "--pull=true".into()));
     for service in named_services(project, &args.services) {
         if let Some(build) = &service.build {
-            image_cache::print_container(&open_store()?, &compose_images::build(service, build, &options)?, global)?;
+            cache::print_container(&open_store()?, &images::build(service, build, &options)?, global)?;
         }
     }
     Ok(())
@@ -330,7 +336,7 @@ fn attach(project: Project, names: &[String], global: &GlobalArgs) -> Result<()>
         received.next();
         tracing::info!("stopping the services; another signal ends this command");
         let stop = move || {
-            if let Err(error) = compose_services::stop(&project, &services, None, &own_global) {
+            if let Err(error) = services::stop(&project, &services, None, &own_global) {
                 tracing::error!("{}", pollux_api::describe(&error));
             }
         };

@@ -1,10 +1,14 @@
 //! `pollux image`: pulls container images, and builds Debian guests with the host's apt, without root.
 
-use super::image_installer::Installer;
+pub mod cache;
+pub mod import;
+pub mod installer;
+
 use crate::global::GlobalArgs;
 use crate::spec_args::{SpecArgs, Target};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use installer::Installer;
 use pollux_api::ByteSize;
 use pollux_api::spec::{Disk, Machine, VmSpec};
 use pollux_demo::ProgressDisplay;
@@ -14,19 +18,19 @@ use std::path::PathBuf;
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
     /// Download a container image from a registry, or update it
-    Pull(super::image_cache::PullArgs),
+    Pull(cache::PullArgs),
     /// Build a minimal Debian 13 VM image, or with --native a root file system
     Build(Box<BuildArgs>),
     /// Import a container image from an archive, or a bootable disk image
-    Import(super::image_import::ImportArgs),
+    Import(import::ImportArgs),
     /// Enlarge a raw disk image, and its ext4 file system if it has no partitions
-    Resize(super::image_import::ResizeArgs),
+    Resize(import::ResizeArgs),
     /// List the cached images
     #[command(alias = "list")]
-    Ls(super::image_cache::ListArgs),
+    Ls(cache::ListArgs),
     /// Remove container images by name, or all images that have not been used recently
     #[command(alias = "remove")]
-    Rm(super::image_cache::PruneArgs),
+    Rm(cache::PruneArgs),
     /// Check whether a program can start as a native workload, and what it needs
     Check(Box<SpecArgs>),
     /// Read the file systems of an untrusted disk image; `image import` starts this command
@@ -75,15 +79,15 @@ pub struct BuildArgs {
 
 pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
     match command {
-        ImageCommand::Pull(args) => super::image_cache::pull(&args, global),
+        ImageCommand::Pull(args) => cache::pull(&args, global),
         ImageCommand::Build(args) => cancel_on_signals().and_then(|()| build(*args, global)),
-        ImageCommand::Import(args) if args.is_container() => super::image_import::import_container(&args, global),
+        ImageCommand::Import(args) if args.is_container() => import::import_container(&args, global),
         ImageCommand::Import(args) => {
-            cancel_on_signals().and_then(|()| print_image(&super::image_import::import_disk(args)?, global))
+            cancel_on_signals().and_then(|()| print_image(&import::import_disk(args)?, global))
         }
-        ImageCommand::Resize(args) => cancel_on_signals().and_then(|()| super::image_import::resize(&args, global)),
-        ImageCommand::Ls(args) => super::image_cache::list(args, global),
-        ImageCommand::Rm(args) => super::image_cache::prune(args, global),
+        ImageCommand::Resize(args) => cancel_on_signals().and_then(|()| import::resize(&args, global)),
+        ImageCommand::Ls(args) => cache::list(args, global),
+        ImageCommand::Rm(args) => cache::prune(args, global),
         ImageCommand::Check(args) => return check(*args, global),
         ImageCommand::PrintBootFiles { disk, name } => Ok(pollux_image::print_boot_files(&disk, &name)?),
     }

@@ -1,6 +1,6 @@
 //! `pollux run` and `pollux debug record`.
 
-use super::daemon;
+use crate::commands::serve::daemon;
 use crate::errors::{self, invalid_argument};
 use crate::global::GlobalArgs;
 use crate::host_files::{self, Packing};
@@ -103,7 +103,7 @@ impl LocalArgs {
             temporary_dir: archives.as_ref().map(|directory| directory.path().into()),
             ..HostSettings::standalone(socket, Policy::from_environment())
         };
-        super::replica::confine_and_run(spec, role, host)
+        crate::commands::serve::replica::confine_and_run(spec, role, host)
     }
 }
 

@@ -1,6 +1,6 @@
 //! `pollux runner`: manages the runners that this host may execute. A runner contains a native workload's library OS.
 
-use super::daemon::as_owner;
+use crate::commands::serve::daemon::as_owner;
 use crate::global::GlobalArgs;
 use crate::output::or_dash;
 use anyhow::{Context, Result, ensure};

@@ -1,6 +1,9 @@
 //! `pollux serve`: runs the daemon or a witness (tie-breaker server).
 
-use super::{daemon, witness};
+pub mod daemon;
+pub mod replica;
+pub mod witness;
+
 use crate::global::GlobalArgs;
 use anyhow::{Context, Result};
 use clap::Subcommand;

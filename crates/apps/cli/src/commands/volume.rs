@@ -2,13 +2,15 @@
 //!
 //! The form of an argument alone decides what it names ([`Target`]), never what exists.
 
-use super::volume_objects::{self, CreateArgs, ListArgs, PruneArgs, RemoveArgs};
-use super::volume_target::{self, Target};
+pub mod objects;
+pub mod target;
+
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::{self, sanitize};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use objects::{CreateArgs, ListArgs, PruneArgs, RemoveArgs};
 use pollux_api::spec::Machine;
 use pollux_api::{
     ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response, Role,
@@ -24,6 +26,7 @@ use serde_json::json;
 use std::ffi::OsStr;
 use std::io::{self, BufReader, BufWriter, IsTerminal};
 use std::path::{Path, PathBuf};
+use target::Target;
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
@@ -156,7 +159,7 @@ impl NewVolume {
             self.replace(&source, build.unwrap_or(&create_empty), false)?;
             return global.print_message(format_args!("replaced {text}"));
         };
-        let is_new = volume_objects::create(name, *size, settings, build.is_some(), global)?;
+        let is_new = objects::create(name, *size, settings, build.is_some(), global)?;
         let Some(build) = build else { return global.print_message(name) };
         let result = self.replace(&Source::parse(text, global)?, build, is_new);
         if result.is_err() && is_new {
@@ -229,10 +232,10 @@ pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
             let build = |image: &Path, capacity| import(image, capacity, archive);
             target.create(&CreateArgs::default(), Some(&build), global)
         }
-        VolumeCommand::Rm(args) => return volume_objects::remove(args, global),
-        VolumeCommand::Inspect { names, format } => volume_objects::inspect(names, format.as_deref(), global),
-        VolumeCommand::Prune(args) => volume_objects::prune(args, global),
-        VolumeCommand::Ls { source: None, list } => volume_objects::list(list, global),
+        VolumeCommand::Rm(args) => return objects::remove(args, global),
+        VolumeCommand::Inspect { names, format } => objects::inspect(names, format.as_deref(), global),
+        VolumeCommand::Prune(args) => objects::prune(args, global),
+        VolumeCommand::Ls { source: None, list } => objects::list(list, global),
         VolumeCommand::Ls { source: Some(source), .. } => Source::parse(source, global)?.list(global),
         VolumeCommand::Cp { source, to, .. } if !source.contains(":/") && to.to_string_lossy().contains(":/") => {
             Err(invalid_argument("`volume cp` only copies out of a volume", "use `pollux cp FILE WORKLOAD:/PATH`")
@@ -423,7 +426,7 @@ impl<'a> Source<'a> {
     fn named(text: &'a str, name: &str, path: &str, global: &GlobalArgs) -> Result<Self> {
         let daemon = global.daemon()?.with_timeout(None);
         let mut volume = RemoteVolume::Detached { daemon: daemon.clone(), name: name.into() };
-        let info = daemon.volume(name).map_err(|error| volume_target::explain_missing(error, name, global))?;
+        let info = daemon.volume(name).map_err(|error| target::explain_missing(error, name, global))?;
         if let Some(workload) = info.workload {
             let client = global.workload(&workload)?.with_timeout(None);
             let (machine, is_running) = find_machine(&client)?;

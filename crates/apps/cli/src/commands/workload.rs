@@ -239,7 +239,7 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     }
     if args.volumes {
         let deleted = volumes.iter().filter(|volume| volume.is_anonymous).map(|volume| volume.name.as_str());
-        super::volume_objects::report_set_aside(daemon, deleted.chain([name.as_str()]));
+        crate::commands::volume::objects::report_set_aside(daemon, deleted.chain([name.as_str()]));
     }
     if args.wait.no_wait {
         return global.print_message(format_args!("{name}: being removed"));

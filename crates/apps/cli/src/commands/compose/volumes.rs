@@ -288,7 +288,8 @@ impl EngineCopy {
             // A container may have started during the copy.
             Ok(self.require_stopped()?)
         };
-        super::volume::fill(name, &build, global).with_context(|| format!("cannot copy {name} from {engine}"))?;
+        crate::commands::volume::fill(name, &build, global)
+            .with_context(|| format!("cannot copy {name} from {engine}"))?;
         global.print_message(format_args!("{name}: copied from {engine}, which keeps the original"))
     }
 }

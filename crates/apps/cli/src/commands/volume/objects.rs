@@ -1,6 +1,7 @@
 //! `pollux volume create`, `ls`, `inspect`, `rm` and `prune`: the volumes as objects of the cluster.
 
-use super::{daemon, workload};
+use crate::commands::serve::daemon;
+use crate::commands::workload;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::mount_args::is_image_name;
@@ -231,7 +232,7 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
     }
     match global.daemon()?.remove_volume(name, args.abandon) {
         Err(error) if error.code == ErrorCode::NotFound && args.force => Ok(()),
-        Err(error) if is_image_name(name) => Err(super::volume_target::explain_missing(error, name, global).into()),
+        Err(error) if is_image_name(name) => Err(super::target::explain_missing(error, name, global).into()),
         Err(error) => Err(error.into()),
         Ok(()) => {
             report_set_aside(&global.daemon()?, [name]);

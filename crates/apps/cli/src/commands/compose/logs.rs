@@ -1,7 +1,7 @@
 //! Prints the output of several services, each line after the name of its service.
 
-use super::compose_services::{SelectedService, Selection};
-use super::logs::{Line, LogOptions, read_lines};
+use super::services::{SelectedService, Selection};
+use crate::commands::logs::{Line, LogOptions, read_lines};
 use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Args;

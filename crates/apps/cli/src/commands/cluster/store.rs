@@ -1,7 +1,7 @@
 //! `pollux cluster store`: moves or initialises the shared store, and shows or releases *claims*. A claim is the record that
 //! makes a replica, its *holder*, the primary for one generation (failover number) of a workload.
 
-use super::daemon;
+use crate::commands::serve::daemon;
 use crate::global::GlobalArgs;
 use crate::{output, tokens};
 use anyhow::{Result, bail};

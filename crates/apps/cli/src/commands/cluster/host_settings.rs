@@ -1,7 +1,7 @@
 //! `pollux cluster set`: shows and changes the settings with which this host has joined its cluster.
 
-use super::daemon;
 use super::network::NetworkArgs;
+use crate::commands::serve::daemon;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::Result;

@@ -3,10 +3,10 @@
 //! Invariant: all images are present, and the whole [`Plan`] is checked, before the cluster changes.
 //! A workload whose services or volumes move to another one is removed before that one is created, and is not restored.
 
-use super::compose_images::{self, BuildPolicy};
-use super::compose_services::{self, members, remove_workload};
-use super::compose_volumes::{self, CopyPolicy};
-use super::daemon;
+use super::images::{self, BuildPolicy};
+use super::services::{self, members, remove_workload};
+use super::volumes::{self, CopyPolicy};
+use crate::commands::serve::daemon;
 use crate::container::{ContainerArgs, PullArgs};
 use crate::global::GlobalArgs;
 use crate::host_files::{Packing, check_writable_paths};
@@ -91,7 +91,7 @@ fn prepare(workload: &mut Workload, args: &UpArgs) -> Result<()> {
         _ => BuildPolicy::Missing,
     };
     for service in &workload.services {
-        compose_images::provide(service, args.pull.policy, builds)?;
+        images::provide(service, args.pull.policy, builds)?;
     }
     let container = ContainerArgs::default();
     for (image, service) in container.resolve(&mut workload.spec, true)?.iter().zip(&workload.services) {
@@ -180,7 +180,7 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
     daemon::ensure_running(global)?;
     let daemon = global.daemon()?;
     let mut existing = read_existing(&daemon)?;
-    let copies = compose_volumes::plan_copies(project, &mut workloads, &existing, args.copy_policy())?;
+    let copies = volumes::plan_copies(project, &mut workloads, &existing, args.copy_policy())?;
     for copy in &copies {
         // The copies exist by the time that the plan is carried out.
         existing.volumes.push(VolumeInfo { name: copy.name().into(), ..VolumeInfo::default() });
@@ -202,8 +202,7 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
     let mut restarted = BTreeSet::new();
     for workload in &workloads {
         if !args.no_deps {
-            compose_services::wait_for_dependencies(project, workload, global)
-                .with_context(|| workload.error_context())?;
+            services::wait_for_dependencies(project, workload, global).with_context(|| workload.error_context())?;
         }
         let name = &workload.spec.name;
         if let Some(info) = old(workload) {
@@ -218,12 +217,12 @@ pub fn up(project: &Project, args: &UpArgs, global: &GlobalArgs) -> Result<Vec<S
                 restarted.extend(workload.services.iter().map(|service| &service.name));
             }
         }
-        compose_services::start_workload(name, &[], global)?;
+        services::start_workload(name, &[], global)?;
     }
     if args.wait {
         for workload in workloads.iter() {
             for service in workload.services.iter().filter(|service| has_health_check(&workload.spec, &service.name)) {
-                compose_services::wait_for(&workload.spec.name, &service.name, Condition::Healthy, global)?;
+                services::wait_for(&workload.spec.name, &service.name, Condition::Healthy, global)?;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! `pollux compose ps`: one row for each service.
 
-use super::compose_services::{SelectedService, select};
-use super::inspect::{Description, guest_port};
+use super::services::{SelectedService, select};
+use crate::commands::inspect::{Description, guest_port};
 use crate::global::GlobalArgs;
 use crate::output::or_dash;
 use anyhow::Result;

@@ -358,7 +358,7 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
     for volume in &volumes {
         let is_removed = workloads.iter().any(|info| volume.workload.as_ref() == Some(&info.name));
         if is_removed || volume.workload.is_none() && volume.name.starts_with(&format!("{}_", project.name)) {
-            super::volume_objects::report_kept(volume);
+            crate::commands::volume::objects::report_kept(volume);
         }
     }
     volumes.retain(|volume| {
@@ -390,7 +390,7 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
     }
     if args.volumes {
         let names = workloads.iter().map(|info| &info.name).chain(volumes.iter().map(|volume| &volume.name));
-        super::volume_objects::report_set_aside(&global.daemon()?, names.map(String::as_str));
+        crate::commands::volume::objects::report_set_aside(&global.daemon()?, names.map(String::as_str));
     }
     Ok(())
 }

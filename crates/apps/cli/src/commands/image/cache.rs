@@ -1,8 +1,8 @@
 //! `pollux image pull`, `ls` and `rm`: the image cache.
 
-use super::list::repository;
-use super::stats::decimal_size;
-use super::workload::for_each_name;
+use crate::commands::list::repository;
+use crate::commands::stats::decimal_size;
+use crate::commands::workload::for_each_name;
 use crate::container::{PullPolicy, find_or_pull, image_error, open_store};
 use crate::global::GlobalArgs;
 use crate::output::print_table;

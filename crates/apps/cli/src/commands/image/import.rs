@@ -74,7 +74,7 @@ pub fn import_container(args: &ImportArgs, global: &GlobalArgs) -> Result<()> {
         progress.finish();
         result.map_err(to_error)?
     };
-    super::image_cache::print_container(&store, &image, global)
+    super::cache::print_container(&store, &image, global)
 }
 
 pub fn import_disk(args: ImportArgs) -> Result<Image> {
