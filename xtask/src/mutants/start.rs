@@ -110,8 +110,8 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         name: "clean-exit-not-recorded",
         rule: "a workload that has shut down cleanly can be started again",
         file: SHUTDOWN,
-        old: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation),",
-        new: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation).filter(|_| false),",
+        old: "(ReplicaRole::Primary, ExitKind::Clean) => Some(generation),",
+        new: "(ReplicaRole::Primary, ExitKind::Clean) => Some(generation).filter(|_| false),",
     },
     Mutant {
         name: "non-holder-releases-claim",

@@ -12,7 +12,7 @@ pub(super) const CHECKERS: [Checker; 1] = [Checker {
 }];
 
 const EPOCH: &str = "crates/core/protocol/src/strategy/epoch.rs";
-const STANDBY: &str = "crates/core/replica/src/standby.rs";
+const BACKUP_LOOP: &str = "crates/core/replica/src/backup_loop.rs";
 
 pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
@@ -32,36 +32,36 @@ pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
         name: "epoch-forgets-interrupts",
         rule: "P3: a backup delivers the interrupts that the primary has logged",
-        file: STANDBY,
+        file: BACKUP_LOOP,
         old: "self.machine.apply_owned(input);",
         new: "let _ = input;",
     },
     Mutant {
         name: "epoch-own-interrupts",
         rule: "P4: a backup takes no interrupts of its own",
-        file: STANDBY,
+        file: BACKUP_LOOP,
         old: "Event::Network { reachable } =>",
         new: "Event::Packet { slot, frame } => self.machine.apply(&pollux_types::Input::Packet { slot, frame }), Event::Network { reachable } =>",
     },
     Mutant {
         name: "epoch-runs-ahead",
         rule: "P5: a backup executes only as far as the primary's log reaches",
-        file: STANDBY,
+        file: BACKUP_LOOP,
         old: "at.min(limit)",
         new: "limit",
     },
     Mutant {
         name: "epoch-cut-short",
         rule: "P6: a survivor completes the epoch in which its primary died",
-        file: STANDBY,
+        file: BACKUP_LOOP,
         old: "io.announce_addresses();",
-        new: "io.announce_addresses(); active.protocol.set_strategy(pollux_protocol::Strategy::Lockstep);",
+        new: "io.announce_addresses(); primary_loop.protocol.set_strategy(pollux_protocol::Strategy::Lockstep);",
     },
     Mutant {
         name: "epoch-no-retry",
         rule: "P7, P8: device requests without a response are reissued",
-        file: STANDBY,
-        old: "active.reissue(io, &in_flight);",
+        file: BACKUP_LOOP,
+        old: "primary_loop.reissue(io, &in_flight);",
         new: "drop(in_flight);",
     },
     Mutant {

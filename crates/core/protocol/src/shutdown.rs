@@ -24,17 +24,17 @@ pub enum ExitKind {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReplicaRole {
     /// The replica was the primary.
-    Active,
+    Primary,
     /// The replica was a backup.
-    Standby,
+    Backup,
 }
 
 /// Returns the generation to retire, or `None` if the workload may still be running elsewhere.
 #[must_use]
 pub fn generation_to_retire(role: ReplicaRole, exit: ExitKind, generation: Generation) -> Option<Generation> {
     match (role, exit) {
-        (ReplicaRole::Active, ExitKind::Clean) => Some(generation),
-        (ReplicaRole::Active, ExitKind::Halted) | (ReplicaRole::Standby, _) => None,
+        (ReplicaRole::Primary, ExitKind::Clean) => Some(generation),
+        (ReplicaRole::Primary, ExitKind::Halted) | (ReplicaRole::Backup, _) => None,
     }
 }
 
@@ -45,11 +45,11 @@ mod tests {
     #[test]
     fn only_cleanly_exited_primary_retires_generation() {
         let generation = Generation(4);
-        assert_eq!(generation_to_retire(ReplicaRole::Active, ExitKind::Clean, generation), Some(generation));
+        assert_eq!(generation_to_retire(ReplicaRole::Primary, ExitKind::Clean, generation), Some(generation));
         for (role, exit) in [
-            (ReplicaRole::Active, ExitKind::Halted),
-            (ReplicaRole::Standby, ExitKind::Clean),
-            (ReplicaRole::Standby, ExitKind::Halted),
+            (ReplicaRole::Primary, ExitKind::Halted),
+            (ReplicaRole::Backup, ExitKind::Clean),
+            (ReplicaRole::Backup, ExitKind::Halted),
         ] {
             assert_eq!(
                 generation_to_retire(role, exit, generation),

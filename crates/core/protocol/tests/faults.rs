@@ -48,8 +48,8 @@ impl FakeMachine {
 }
 
 enum Replica {
-    Active(Box<Primary>),
-    Standby(Box<Backup>),
+    Primary(Box<Primary>),
+    Backup(Box<Backup>),
     Stopped,
 }
 
@@ -102,7 +102,7 @@ impl Simulation {
         Self {
             random: Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
             now: 0,
-            hosts: vec![host(Replica::Active(Box::new(primary)), 1), host(Replica::Standby(Box::new(backup)), 0)],
+            hosts: vec![host(Replica::Primary(Box::new(primary)), 1), host(Replica::Backup(Box::new(backup)), 0)],
             partitioned: false,
             generation_winners: BTreeMap::new(),
             arbiter_down_until: 0,
@@ -165,15 +165,15 @@ impl Simulation {
         let now = HostTime(self.now * MS);
         let peer = peer_id(self.hosts[index].peer);
         match &mut self.hosts[index].replica {
-            Replica::Active(p) => p.handle_tick(now),
-            Replica::Standby(b) => b.handle_tick(now),
+            Replica::Primary(p) => p.handle_tick(now),
+            Replica::Backup(b) => b.handle_tick(now),
             Replica::Stopped => return,
         }
         while self.hosts[index].inbox.front().is_some_and(|(at, _)| *at <= self.now) {
             let (_, message) = self.hosts[index].inbox.pop_front().expect("the queue is not empty");
             match &mut self.hosts[index].replica {
-                Replica::Active(p) => p.handle_message(now, peer, message),
-                Replica::Standby(b) => b.handle_message(now, peer, message),
+                Replica::Primary(p) => p.handle_message(now, peer, message),
+                Replica::Backup(b) => b.handle_message(now, peer, message),
                 Replica::Stopped => {}
             }
         }
@@ -181,16 +181,16 @@ impl Simulation {
         let drained = self.hosts[index].inbox.is_empty();
         if drained && self.hosts[index].link_lost_at.take_if(|at| *at <= self.now).is_some() {
             match &mut self.hosts[index].replica {
-                Replica::Active(p) => p.handle_link_lost(now, peer),
-                Replica::Standby(b) => b.handle_link_lost(now, peer),
+                Replica::Primary(p) => p.handle_link_lost(now, peer),
+                Replica::Backup(b) => b.handle_link_lost(now, peer),
                 Replica::Stopped => {}
             }
         }
         while self.hosts[index].claim_results.front().is_some_and(|(at, ..)| *at <= self.now) {
             let (_, generation, result) = self.hosts[index].claim_results.pop_front().expect("the queue is not empty");
             match &mut self.hosts[index].replica {
-                Replica::Active(p) => p.handle_claim_result(now, generation, result),
-                Replica::Standby(b) => b.handle_claim_result(now, generation, result),
+                Replica::Primary(p) => p.handle_claim_result(now, generation, result),
+                Replica::Backup(b) => b.handle_claim_result(now, generation, result),
                 Replica::Stopped => {}
             }
         }
@@ -203,7 +203,7 @@ impl Simulation {
         let host = &mut self.hosts[index];
         let mut next_state = None;
         match &mut host.replica {
-            Replica::Active(p) => {
+            Replica::Primary(p) => {
                 if matches!(p.run_mode(now), RunMode::Run { .. }) {
                     if self.random.one_in(3) {
                         let bytes = vec![self.random.next() as u8];
@@ -231,7 +231,7 @@ impl Simulation {
                     }
                 }
             }
-            Replica::Standby(b) => {
+            Replica::Backup(b) => {
                 // A slow backup executes only a few records at a time.
                 for _ in 0..self.random.below(4) {
                     let Some(record) = b.next_record().cloned() else { break };
@@ -250,7 +250,7 @@ impl Simulation {
                         BackupCommand::Joined(_) | BackupCommand::Retained(_) | BackupCommand::Follow { .. } => {}
                         BackupCommand::TakeOver { generation, next_lsn } => {
                             let primary = Primary::new_unprotected(Default::default(), generation, now, next_lsn);
-                            next_state = Some(Replica::Active(Box::new(primary)));
+                            next_state = Some(Replica::Primary(Box::new(primary)));
                         }
                     }
                 }
@@ -281,11 +281,11 @@ impl Simulation {
         let unprotected_count = self
             .hosts
             .iter()
-            .filter(|h| matches!(&h.replica, Replica::Active(p) if p.status().role == Role::Unprotected))
+            .filter(|h| matches!(&h.replica, Replica::Primary(p) if p.status().role == Role::Unprotected))
             .count();
         assert!(unprotected_count <= 1, "seed {seed}: two unprotected primaries");
         for host in &self.hosts {
-            if let Replica::Active(p) = &host.replica
+            if let Replica::Primary(p) = &host.replica
                 && p.status().role == Role::Unprotected
             {
                 for &(_, _, icount, value) in self.released_outputs.iter().filter(|r| r.2 <= host.machine.icount) {

@@ -7,9 +7,9 @@
 //! output hash and an output barrier are skipped only if the log has a later one, which covers the same outputs. The
 //! record after a batch stays in the log until the machine has reached it, so a takeover waits for the batch.
 
+use crate::backup_loop::BackupLoop;
 use crate::disks::DiskMode;
 use crate::host_io::HostIo;
-use crate::standby::Standby;
 use pollux_machine::Replayable;
 use pollux_protocol::record_buffer_bytes;
 use pollux_types::{DiskStatus, Icount, Input, Record, RecordBody};
@@ -41,7 +41,7 @@ fn batch_end<'a>(records: impl Iterator<Item = &'a Record>, can_schedule: impl F
     first_excluded.min(last_hash).min(last_barrier)
 }
 
-impl<M: Replayable> Standby<M> {
+impl<M: Replayable> BackupLoop<M> {
     /// Removes a batch from the log, and schedules its inputs. The next record must be after the machine's icount.
     pub(crate) fn schedule_batch(&mut self, io: &mut impl HostIo) {
         // A snapshot has to wait for the end of a batch, so a running one is not extended.

@@ -7,11 +7,11 @@
 //!
 //! `checkpoints` is the sending side. `pollux-protocol` decides when a checkpoint may be used.
 
+use crate::backup_loop::BackupLoop;
 use crate::checkpoints::checkpoint_digest;
 use crate::completions::{RETRY_INTERVAL, retry_timeout};
 use crate::divergence::compare;
 use crate::host_io::{DiskCompletion, HostIo, ReplicaEvent};
-use crate::standby::Standby;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, Outcome};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
@@ -72,7 +72,7 @@ impl CheckpointInstall {
     }
 }
 
-impl<M: Replayable> Standby<M> {
+impl<M: Replayable> BackupLoop<M> {
     /// Starts or continues to install the newest checkpoint. Returns `Ok(false)` while replay must wait.
     pub(crate) fn advance_install(&mut self, io: &mut impl HostIo) -> Result<bool, Box<Outcome>> {
         if self.install.is_none()

@@ -8,10 +8,10 @@
 //! `checkpoint_install` is the receiving side. `pollux-protocol` decides when a checkpoint is due.
 
 use crate::MAX_DIGEST_PAGES_PER_STEP;
-use crate::active::Active;
 use crate::group_commit::GroupCommit;
 use crate::host_io::{HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
+use crate::primary_loop::PrimaryLoop;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -148,7 +148,7 @@ impl CheckpointBuilder {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Prepares the machine for `strategy`, which the caller records in the log. Returns false if the machine
     /// does not support it.
     pub(crate) fn begin_strategy(&mut self, io: &mut impl HostIo, strategy: Strategy) -> bool {

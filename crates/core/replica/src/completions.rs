@@ -10,11 +10,11 @@
 //! - *Failed on the primary*: the guest gets the same error. A failed write leaves its range undefined until the range
 //!   is overwritten. The backup cannot reproduce a successful read from such a range.
 //!
-//! `Standby::take_over` handles requests that have no completion in the log.
+//! `BackupLoop::take_over` handles requests that have no completion in the log.
 
+use crate::backup_loop::BackupLoop;
 use crate::disk_queue::LoggedSuccess;
 use crate::host_io::HostIo;
-use crate::standby::Standby;
 use crate::{HaltCause, Outcome};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -125,7 +125,7 @@ impl DiskFailures {
     }
 }
 
-impl<M: Replayable> Standby<M> {
+impl<M: Replayable> BackupLoop<M> {
     /// Submits the queued requests that wait for no completion.
     pub(crate) fn submit_queued(&mut self, io: &mut impl HostIo) {
         while let Some(request) = self.disk_queue.pop_request() {

@@ -5,8 +5,8 @@
 //! complete hash. `divergence` compares digests.
 
 use crate::MAX_DIGEST_PAGES_PER_STEP;
-use crate::active::Active;
 use crate::host_io::HostIo;
+use crate::primary_loop::PrimaryLoop;
 use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
@@ -60,7 +60,7 @@ impl DigestSchedule {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Returns when to wake an idle machine for a digest. With checkpoints, the digest is taken at the next
     /// checkpoint instead, and a free-running machine has no others.
     pub(crate) fn next_digest_time(&self) -> Option<HostTime> {

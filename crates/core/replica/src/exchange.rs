@@ -9,10 +9,10 @@
 //! Invariant: nothing is given up before the last arrow. If a stage fails or times out, the primary continues with all its
 //! backups. After that arrow the successor has nothing left to replay, so only its claim separates it from serving.
 
-use crate::active::Active;
+use crate::backup_loop::BackupLoop;
 use crate::host_io::{Event, HandoverCause, HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
-use crate::standby::Standby;
+use crate::primary_loop::PrimaryLoop;
 use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{Backup, HostTime, LinkedBackup, PeerId};
@@ -82,7 +82,7 @@ impl ExchangeAttempt {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Asks the host of `successor` to show that it could take over.
     pub(crate) fn begin_exchange(
         &mut self,
@@ -193,18 +193,18 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Turns this replica into a backup of its successor. Its pending inputs are dropped, as in a failover.
-    pub(crate) fn into_standby(mut self, io: &mut impl HostIo) -> Standby<M> {
+    pub(crate) fn into_backup(mut self, io: &mut impl HostIo) -> BackupLoop<M> {
         self.stop_checkpointing();
         let now = io.now();
         let protocol = Backup::from_primary(&self.protocol, self.config.protocol.clone(), now);
-        let mut standby = Standby::new(self.machine, protocol, self.config);
-        standby.adopt_requests(self.inbox.take_completions());
+        let mut backup_loop = BackupLoop::new(self.machine, protocol, self.config);
+        backup_loop.adopt_requests(self.inbox.take_completions());
         // A takeover issues the requests to shared disks again.
         let outputs = self.protocol.take_held_outputs().into_iter().filter(|output| !matches!(output, Output::Disk(_)));
-        standby.adopt_outputs(outputs);
+        backup_loop.adopt_outputs(outputs);
         if let Some((from, message)) = self.successor_message {
-            standby.handle_event(io, now, Event::Message(from, message));
+            backup_loop.handle_event(io, now, Event::Message(from, message));
         }
-        standby
+        backup_loop
     }
 }

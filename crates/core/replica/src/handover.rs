@@ -10,10 +10,10 @@
 //! `pollux-protocol` decides which replica runs afterwards.
 
 use crate::NextStep;
-use crate::active::Active;
 use crate::exchange::{ExchangeAttempt, ExchangeProgress, SMALL_CHECKPOINT};
 use crate::host_io::{DiskCompletion, HandoverCause, HostIo, ReplicaEvent};
 use crate::joining::is_between_steps;
+use crate::primary_loop::PrimaryLoop;
 use alloc::collections::BTreeSet;
 use core::time::Duration;
 use pollux_machine::Replayable;
@@ -109,7 +109,7 @@ impl HandoverState {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Requests a handover after a local disk has failed or hung, so that the guest is not affected while a
     /// backup exists.
     pub(crate) fn handle_disk_failure(&mut self, slot: SlotId) {

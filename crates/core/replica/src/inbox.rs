@@ -4,9 +4,9 @@
 //! and both the guest and the log have capacity. The event is logged and applied to the machine at the same logical
 //! time (icount).
 
-use crate::active::Active;
 use crate::disks::DiskMode;
 use crate::host_io::{DiskCompletion, HostIo};
+use crate::primary_loop::PrimaryLoop;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
@@ -138,7 +138,7 @@ impl Inbox {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     pub(crate) fn has_pending_input(&self) -> bool {
         self.shutdown.is_stop_requested()
             || self.inbox.wall_clock_step.is_some()

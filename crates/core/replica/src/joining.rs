@@ -11,8 +11,8 @@
 //!
 //! The host transfers the snapshot. `pollux-protocol` decides when the join is complete.
 
-use crate::active::Active;
 use crate::host_io::HostIo;
+use crate::primary_loop::PrimaryLoop;
 use crate::{MAX_DIGEST_PAGES_PER_STEP, Replicator};
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -58,16 +58,16 @@ impl<M: Replayable> Replicator<M> {
     /// `requested_at` is the time of the first call.
     pub fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
         match self {
-            Self::Active(active) => active.begin_join(io, requested_at),
-            Self::Standby(_) | Self::Transitioning => JoinStart::Unavailable,
+            Self::Primary(primary_loop) => primary_loop.begin_join(io, requested_at),
+            Self::Backup(_) | Self::Transitioning => JoinStart::Unavailable,
         }
     }
 
     /// Prepares the snapshot of the disks for the joining backup, which must begin before the next [`Replicator::step`].
     /// Call it once, before [`Replicator::handle_joining_backup_ready`]. See [`JoinSnapshot::allows_later_disks`].
     pub fn mark_join_disks(&mut self, io: &mut impl HostIo) {
-        if let Self::Active(active) = self {
-            active.track_join_disks(io);
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.track_join_disks(io);
         }
     }
 
@@ -75,9 +75,9 @@ impl<M: Replayable> Replicator<M> {
     /// consistent. If not, makes it stop at one soon.
     pub fn request_step_boundary(&mut self) -> bool {
         let is_mid_step = is_between_steps(self.machine());
-        if let Self::Active(active) = self {
-            active.wants_step_boundary |= is_mid_step;
-            active.force_step_boundary |= is_mid_step;
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.wants_step_boundary |= is_mid_step;
+            primary_loop.force_step_boundary |= is_mid_step;
         }
         !is_mid_step
     }
@@ -86,29 +86,29 @@ impl<M: Replayable> Replicator<M> {
     #[must_use]
     pub fn backups(&self) -> Vec<PeerId> {
         match self {
-            Self::Active(active) => active.protocol.backups().collect(),
-            Self::Standby(_) | Self::Transitioning => Vec::new(),
+            Self::Primary(primary_loop) => primary_loop.protocol.backups().collect(),
+            Self::Backup(_) | Self::Transitioning => Vec::new(),
         }
     }
 
     /// Records that the joining backup, connected as `id`, has restored its machine.
     pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
-        if let Self::Active(active) = self {
-            active.protocol.handle_joining_backup_ready(now, id);
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.protocol.handle_joining_backup_ready(now, id);
         }
     }
 
     /// Buffers no log for the join in progress, whose receiver only takes a snapshot.
     pub fn discard_join_log(&mut self) {
-        if let Self::Active(active) = self {
-            active.protocol.discard_join_log();
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.protocol.discard_join_log();
         }
     }
 
     /// Sets the estimated time until the snapshot has been sent, over which the budget of the log is spread.
     pub fn set_copy_time_left(&mut self, time_left: Option<Duration>) {
-        if let Self::Active(active) = self {
-            active.protocol.set_copy_time_left(time_left);
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.protocol.set_copy_time_left(time_left);
         }
     }
 
@@ -116,22 +116,22 @@ impl<M: Replayable> Replicator<M> {
     #[must_use]
     pub fn join_log_status(&self, now: HostTime) -> Option<JoinLogStatus> {
         match self {
-            Self::Active(active) => active.protocol.join_log_status(now),
-            Self::Standby(_) | Self::Transitioning => None,
+            Self::Primary(primary_loop) => primary_loop.protocol.join_log_status(now),
+            Self::Backup(_) | Self::Transitioning => None,
         }
     }
 
     /// Cancels the join in progress.
     pub fn cancel_join(&mut self) {
-        if let Self::Active(active) = self {
-            active.protocol.cancel_join();
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.protocol.cancel_join();
         }
     }
 
     /// Aborts the join in progress with the caller's `reason`.
     pub fn abort_join(&mut self, reason: JoinFailure) {
-        if let Self::Active(active) = self {
-            active.protocol.abort_join(reason);
+        if let Self::Primary(primary_loop) = self {
+            primary_loop.protocol.abort_join(reason);
         }
     }
 
@@ -140,13 +140,13 @@ impl<M: Replayable> Replicator<M> {
     #[must_use]
     pub fn join_backlog_bytes(&self) -> Option<u64> {
         match self {
-            Self::Active(active) => active.protocol.join_backlog_bytes(),
-            Self::Standby(_) | Self::Transitioning => None,
+            Self::Primary(primary_loop) => primary_loop.protocol.join_backlog_bytes(),
+            Self::Backup(_) | Self::Transitioning => None,
         }
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
         let role = self.protocol.status().role;
         if !matches!(role, Role::Unprotected | Role::Primary) || self.shutdown.has_exited() {

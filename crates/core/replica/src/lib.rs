@@ -1,24 +1,24 @@
 //! The replication loop, which connects a machine to the replication protocol.
 //!
 //! The crate performs no I/O. Time, packets, disks and primary election are accessed through [`HostIo`], so the same
-//! loop runs on a real host and in the simulator. Each replica is a [`Replicator`], either *active* (the primary) or on
-//! *standby* (the backup). Call [`Replicator::step`] repeatedly; its result says whether to continue, wait or stop.
+//! loop runs on a real host and in the simulator. Each replica is a [`Replicator`], which runs the primary's loop or
+//! the backup's. Call [`Replicator::step`] repeatedly; its result says whether to continue, wait or stop.
 //!
 //! ```text
 //!            takeover (election won, log replayed through its last output barrier)
-//!  Standby ────────────────────────────────────────────────────────────► Active
+//!  Backup ─────────────────────────────────────────────────────────────► Primary
 //!     │ divergence, disk fault, lost election, goodbye                     │ lost election, power-off, reset
 //!     └───────────────────────────────► Finished(Outcome) ◄────────────────┘
 //! ```
 //!
-//! In an exchange of roles, the active replica returns to standby (`exchange`).
+//! In an exchange of roles, the primary becomes a backup (`exchange`).
 //!
 //! `pollux-protocol` defines the terms generation, claim, LSN, icount and lease.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 
-pub mod active;
+pub mod backup_loop;
 mod batch;
 mod checkpoint_install;
 mod checkpoints;
@@ -36,15 +36,15 @@ pub mod host_io;
 mod inbox;
 mod joining;
 pub mod pacer;
+pub mod primary_loop;
 mod remus;
 pub mod replay;
 mod shutdown;
-pub mod standby;
 mod unconfirmed;
 
-pub use active::Active;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+pub use backup_loop::BackupLoop;
 pub use checkpoints::CheckpointStats;
 use core::time::Duration;
 pub use disks::DiskMode;
@@ -56,7 +56,7 @@ use pollux_protocol::shutdown::{ExitKind, ReplicaRole};
 use pollux_protocol::{BackupPace, HaltReason, HoldSummary, ProtocolStatus, Role, Strategy};
 pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
-pub use standby::Standby;
+pub use primary_loop::PrimaryLoop;
 
 /// Maximum events handled per loop iteration, so that a flood cannot starve acknowledgements and execution.
 const MAX_EVENTS_PER_STEP: usize = 1024;
@@ -158,9 +158,9 @@ pub enum GuestState {
 #[derive(Debug)]
 pub enum Replicator<M> {
     /// The replica runs the workload as the primary.
-    Active(Box<Active<M>>),
+    Primary(Box<PrimaryLoop<M>>),
     /// The replica replays the log as a backup.
-    Standby(Box<Standby<M>>),
+    Backup(Box<BackupLoop<M>>),
     /// Placeholder during a change of the role, only inside [`Replicator::step`].
     Transitioning,
 }
@@ -173,30 +173,30 @@ impl<M: Replayable> Replicator<M> {
         next
     }
 
-    /// Returns whether this replica is active or on standby.
+    /// Returns whether this replica is the primary or a backup.
     #[must_use]
     pub const fn role(&self) -> ReplicaRole {
-        if matches!(self, Self::Standby(_)) { ReplicaRole::Standby } else { ReplicaRole::Active }
+        if matches!(self, Self::Backup(_)) { ReplicaRole::Backup } else { ReplicaRole::Primary }
     }
 
     fn step_inner(&mut self, io: &mut impl HostIo) -> NextStep {
         match self {
-            Self::Active(active) if active.protocol.new_primary().is_some() => {
-                if !active.follow_successor(io) {
-                    let reason = HaltReason::HandedOver(active.protocol.status().generation.next());
+            Self::Primary(primary_loop) if primary_loop.protocol.new_primary().is_some() => {
+                if !primary_loop.follow_successor(io) {
+                    let reason = HaltReason::HandedOver(primary_loop.protocol.status().generation.next());
                     return NextStep::Finished(Outcome::Halted(HaltCause::Protocol(reason)));
                 }
-                if let Self::Active(active) = core::mem::replace(self, Self::Transitioning) {
-                    *self = Self::Standby(Box::new(active.into_standby(io)));
+                if let Self::Primary(primary_loop) = core::mem::replace(self, Self::Transitioning) {
+                    *self = Self::Backup(Box::new(primary_loop.into_backup(io)));
                 }
                 NextStep::Continue
             }
-            Self::Active(active) => active.step(io),
-            Self::Standby(standby) => match standby.step(io) {
+            Self::Primary(primary_loop) => primary_loop.step(io),
+            Self::Backup(backup_loop) => match backup_loop.step(io) {
                 Ok(next) => next,
                 Err(grant) => {
-                    if let Self::Standby(standby) = core::mem::replace(self, Self::Transitioning) {
-                        *self = Self::Active(Box::new(standby.take_over(io, &grant)));
+                    if let Self::Backup(backup_loop) = core::mem::replace(self, Self::Transitioning) {
+                        *self = Self::Primary(Box::new(backup_loop.take_over(io, &grant)));
                     }
                     NextStep::Continue
                 }
@@ -208,8 +208,8 @@ impl<M: Replayable> Replicator<M> {
     /// Returns the machine.
     pub fn machine(&mut self) -> &mut M {
         match self {
-            Self::Active(active) => &mut active.machine,
-            Self::Standby(standby) => &mut standby.machine,
+            Self::Primary(primary_loop) => &mut primary_loop.machine,
+            Self::Backup(backup_loop) => &mut backup_loop.machine,
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
@@ -217,31 +217,31 @@ impl<M: Replayable> Replicator<M> {
     /// Returns whether the host must send keepalives to `peer` while this loop is busy.
     pub fn is_monitored_by(&self, peer: PeerId) -> bool {
         match self {
-            Self::Active(active) => active.protocol.is_monitored_by(peer),
-            Self::Standby(standby) => standby.protocol.is_monitored_by(peer),
+            Self::Primary(primary_loop) => primary_loop.protocol.is_monitored_by(peer),
+            Self::Backup(backup_loop) => backup_loop.protocol.is_monitored_by(peer),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
 
     /// Returns whether an operator has paused the guest.
     pub fn is_paused(&self) -> bool {
-        matches!(self, Self::Active(active) if active.is_paused)
+        matches!(self, Self::Primary(primary_loop) if primary_loop.is_paused)
     }
 
-    /// Returns the guest's measured speed in steps (instructions or syscalls) per second; 0 on standby.
+    /// Returns the guest's measured speed in steps (instructions or syscalls) per second; 0 on a backup.
     pub fn steps_per_s(&self) -> u64 {
         match self {
-            Self::Active(active) => active.steps_per_s(),
-            Self::Standby(_) | Self::Transitioning => 0,
+            Self::Primary(primary_loop) => primary_loop.steps_per_s(),
+            Self::Backup(_) | Self::Transitioning => 0,
         }
     }
 
-    /// Returns the lease expiry ([`pollux_protocol::Primary::lease`]). A standby releases no outputs, so its
+    /// Returns the lease expiry ([`pollux_protocol::Primary::lease`]). A backup releases no outputs, so its
     /// lease is unlimited.
     fn lease(&self) -> HostTime {
         match self {
-            Self::Active(active) => active.protocol.lease_expiry(),
-            Self::Standby(_) => HostTime(u64::MAX),
+            Self::Primary(primary_loop) => primary_loop.protocol.lease_expiry(),
+            Self::Backup(_) => HostTime(u64::MAX),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
@@ -249,41 +249,41 @@ impl<M: Replayable> Replicator<M> {
     /// Returns statistics on the checkpoints that this replica has created.
     pub fn checkpoint_stats(&self) -> CheckpointStats {
         match self {
-            Self::Active(active) => active.checkpoints.stats(),
-            Self::Standby(_) | Self::Transitioning => CheckpointStats::default(),
+            Self::Primary(primary_loop) => primary_loop.checkpoints.stats(),
+            Self::Backup(_) | Self::Transitioning => CheckpointStats::default(),
         }
     }
 
     /// Returns how long this replica has held its outputs.
     pub fn hold_times(&self) -> HoldSummary {
         match self {
-            Self::Active(active) => active.protocol.hold_times(),
-            Self::Standby(_) | Self::Transitioning => HoldSummary::default(),
+            Self::Primary(primary_loop) => primary_loop.protocol.hold_times(),
+            Self::Backup(_) | Self::Transitioning => HoldSummary::default(),
         }
     }
 
     /// Returns the backups that do not keep up with this replica.
     pub fn slow_backups(&self) -> Vec<(PeerId, BackupPace)> {
         match self {
-            Self::Active(active) => active.protocol.slow_backups().collect(),
-            Self::Standby(_) | Self::Transitioning => Vec::new(),
+            Self::Primary(primary_loop) => primary_loop.protocol.slow_backups().collect(),
+            Self::Backup(_) | Self::Transitioning => Vec::new(),
         }
     }
 
     /// Returns whether this replica executes the guest.
     pub fn guest_state(&self) -> GuestState {
         match self {
-            Self::Active(active) if active.shutdown.has_exited() => GuestState::Exited,
-            Self::Active(active) if !active.protocol.has_handed_over() => GuestState::Running,
-            Self::Active(_) | Self::Standby(_) | Self::Transitioning => GuestState::Elsewhere,
+            Self::Primary(primary_loop) if primary_loop.shutdown.has_exited() => GuestState::Exited,
+            Self::Primary(primary_loop) if !primary_loop.protocol.has_handed_over() => GuestState::Running,
+            Self::Primary(_) | Self::Backup(_) | Self::Transitioning => GuestState::Elsewhere,
         }
     }
 
     /// Returns the current replication strategy.
     pub fn strategy(&self) -> Strategy {
         match self {
-            Self::Active(active) => active.protocol.strategy(),
-            Self::Standby(standby) => standby.protocol.strategy(),
+            Self::Primary(primary_loop) => primary_loop.protocol.strategy(),
+            Self::Backup(backup_loop) => backup_loop.protocol.strategy(),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }
@@ -291,11 +291,11 @@ impl<M: Replayable> Replicator<M> {
     /// Returns the protocol status.
     pub fn status(&self) -> ProtocolStatus {
         match self {
-            Self::Active(active) if active.protocol.new_primary().is_some() => {
-                ProtocolStatus { role: Role::HandingOver, ..active.protocol.status() }
+            Self::Primary(primary_loop) if primary_loop.protocol.new_primary().is_some() => {
+                ProtocolStatus { role: Role::HandingOver, ..primary_loop.protocol.status() }
             }
-            Self::Active(active) => active.protocol.status(),
-            Self::Standby(standby) => standby.protocol.status(),
+            Self::Primary(primary_loop) => primary_loop.protocol.status(),
+            Self::Backup(backup_loop) => backup_loop.protocol.status(),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }

@@ -6,11 +6,11 @@
 //! `checkpoints` builds the checkpoints. `pollux-protocol` has the rules.
 
 use crate::NextStep;
-use crate::active::Active;
 use crate::checkpoints::DiskActions;
 use crate::disks::DiskMode;
 use crate::host_io::HostIo;
 use crate::joining::is_between_steps;
+use crate::primary_loop::PrimaryLoop;
 use core::time::Duration;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinFailure};
@@ -27,7 +27,7 @@ const JOIN_BUFFER_TIME: Duration = Duration::from_secs(120);
 const INTERVAL_FACTOR: u32 = 8;
 const MAX_ADAPTED_INTERVAL: Duration = Duration::from_secs(10);
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Returns whether the guest must pause for its backups. If it dirtied memory faster than the link carries it, each
     /// checkpoint would be larger than the last.
     pub(crate) fn is_ahead_of_checkpoint(&self, now: HostTime) -> bool {

@@ -1,7 +1,7 @@
 //! Replays a recording on a machine in its initial state. The log must contain every input, including disk data.
 //!
 //! Each record is applied at its *icount*: the number of steps (instructions or syscalls) that the machine has
-//! executed. This works like a backup's replay ([`crate::standby`]): it applies inputs at the same icounts and checks
+//! executed. This works like a backup's replay ([`crate::backup_loop`]): it applies inputs at the same icounts and checks
 //! the same state digests and output hashes, but without a protocol, disks or a peer.
 
 use crate::divergence::compare;

@@ -3,10 +3,10 @@
 //! Invariants: the workload's final output is released last. The log extends to the logical time (icount) of the exit,
 //! so that a replay stops exactly there.
 //!
-//! `standby` handles the backup's side, and `pollux-arbiter` decides whether the workload may restart.
+//! `backup_loop` handles the backup's side, and `pollux-arbiter` decides whether the workload may restart.
 
-use crate::active::Active;
 use crate::host_io::HostIo;
+use crate::primary_loop::PrimaryLoop;
 use crate::{MAX_DIGEST_PAGES_PER_STEP, NextStep};
 use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
@@ -48,7 +48,7 @@ impl ShutdownState {
     }
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Logs a pending stop request. Returns true if this stopped the workload.
     pub(crate) fn log_stop_request(&mut self, io: &mut impl HostIo) -> bool {
         let stop_requested = core::mem::take(&mut self.shutdown.stop_requested);

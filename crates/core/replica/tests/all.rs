@@ -1,7 +1,7 @@
 //! Integration tests for the replication loop, built as one binary to avoid compiling the same code
 //! repeatedly.
 
-mod active;
+mod backup_loop;
 mod common;
 mod completions;
 mod disk_queue;
@@ -10,4 +10,4 @@ mod exchange;
 mod fences;
 mod handover;
 mod log_flush;
-mod standby;
+mod primary_loop;

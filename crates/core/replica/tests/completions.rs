@@ -31,7 +31,7 @@ fn local_completion(request: RequestId, status: DiskStatus) -> Event {
 
 /// Returns a backup that replays these requests in sequence, each with its status on the primary.
 fn backup_replaying(requests: &[(Output, DiskStatus)]) -> (Replicator<FakeMachine>, FakeHost) {
-    replica_replaying(standby, requests)
+    replica_replaying(backup_loop, requests)
 }
 
 fn replica_replaying(
@@ -99,7 +99,7 @@ fn later_requests_are_resubmitted_in_order() {
         outputs_at: BTreeMap::from([(50, vec![write_request(1, 0), read_request(2, 0)])]),
         ..FakeMachine::default()
     };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let log = [(100, logged_completion(1, DiskStatus::Ok)), (100, logged_completion(2, DiskStatus::Ok))];
     host.events.push_back(records_event(1, 0, &log));
@@ -118,9 +118,11 @@ fn later_requests_are_resubmitted_in_order() {
 fn persistent_failure_halts_backup_but_winner_retries_longer() {
     let is_mismatch =
         |next: &NextStep| matches!(next, NextStep::Finished(Outcome::Halted(HaltCause::DiskMismatch { .. })));
-    for (new_replica, has_won) in
-        [(standby as fn(FakeMachine) -> Replicator<FakeMachine>, false), (joining_backup, false), (standby, true)]
-    {
+    for (new_replica, has_won) in [
+        (backup_loop as fn(FakeMachine) -> Replicator<FakeMachine>, false),
+        (joining_backup, false),
+        (backup_loop, true),
+    ] {
         let (mut replicator, mut host) = replica_replaying(new_replica, &[(read_request(1, 0), DiskStatus::Ok)]);
         if has_won {
             queue_takeover_events(&mut host);

@@ -33,7 +33,7 @@ impl TestBackup {
             (50, RecordBody::OutputBarrier),
             (50, last),
         ];
-        let mut backup = Self { replicator: standby(machine), host: FakeHost::default() };
+        let mut backup = Self { replicator: backup_loop(machine), host: FakeHost::default() };
         backup.handle(records_event(1, 0, &log));
         backup
     }

@@ -86,12 +86,12 @@ fn only_original_protocol_waits_at_boundaries() {
 #[test]
 fn strategy_survives_takeover() {
     let strategy = epoch_config(true).protocol.strategy;
-    let mut active = protected_primary(FakeMachine::default(), epoch_config(true));
+    let mut primary_loop = protected_primary(FakeMachine::default(), epoch_config(true));
     let mut host = FakeHost::default();
-    step_with_packet(&mut active, &mut host);
+    step_with_packet(&mut primary_loop, &mut host);
     let control = RecordBody::Control(strategy.control_record());
     assert!(host.sent_records().iter().any(|record| record.body == control));
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost::default();
     assert_eq!(replicator.strategy(), Strategy::Lockstep);
     host.events.push_back(records_event(1, 0, &[(0, control)]));
@@ -100,7 +100,7 @@ fn strategy_survives_takeover() {
     for _ in 0..5 {
         step_with_packet(&mut replicator, &mut host);
     }
-    assert_eq!((replicator.strategy(), matches!(replicator, Replicator::Active(_))), (strategy, true));
+    assert_eq!((replicator.strategy(), matches!(replicator, Replicator::Primary(_))), (strategy, true));
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn backup_follows_bressoud_schneider_rules_p3_to_p8() {
     let entropy_request = pollux_types::Output::EntropyWanted { slot: 2, request: 1, len: 8 };
     let machine =
         FakeMachine { outputs_at: [(EPOCH_STEPS + 5, vec![entropy_request.clone()])].into(), ..FakeMachine::default() };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let packet = Input::Packet { slot: 0, frame: vec![1; 60] };
     let control = RecordBody::Control(epoch_config(false).protocol.strategy.control_record());

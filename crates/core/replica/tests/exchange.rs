@@ -59,7 +59,7 @@ fn exchange_messages(first: &mut Replica, second: &mut Replica) {
 /// Returns a primary that has asked its backup's host to prepare a takeover, and that backup.
 fn preparing() -> [Replica; 2] {
     let mut old = Replica::new(protected_primary(machine(), test_config()));
-    let mut new = Replica::new(standby(machine()));
+    let mut new = Replica::new(backup_loop(machine()));
     old.run([]);
     old.run([SWITCHOVER]);
     assert!(old.host.calls.contains(&HostCall::PrepareTakeover));
@@ -99,7 +99,7 @@ fn old_primary_is_a_backup_at_once_and_performs_each_request_once() {
 fn old_primary_follows_a_successor_whose_first_record_is_a_heartbeat() {
     let [mut old, mut new] = handed_over();
     new.host.events.extend([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
-    while matches!(new.replicator, Replicator::Standby(_)) {
+    while matches!(new.replicator, Replicator::Backup(_)) {
         new.replicator.step(&mut new.host);
     }
     // A slow disk delays the successor for this long while it writes its label.

@@ -70,7 +70,7 @@ fn primary_holds_fences_before_sending_handover() {
 
 #[test]
 fn backup_holds_fences_until_takeover() {
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[]));
     run_steps(&mut replicator, &mut host);
@@ -113,6 +113,6 @@ fn every_step_ends_by_setting_lease() {
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(0))), "claiming primary");
     host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Won));
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "unprotected primary");
-    let mut backup = standby(FakeMachine::default());
+    let mut backup = backup_loop(FakeMachine::default());
     assert_eq!(step(&mut backup, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "backup");
 }

@@ -159,7 +159,7 @@ fn handover_drains_shared_disk_or_times_out() {
 
 #[test]
 fn terminating_backup_leaves_without_claiming() {
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost::default();
     let next = step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Terminate));
     assert_eq!(next, NextStep::Finished(Outcome::Halted(HaltCause::Protocol(HaltReason::Left))));
@@ -185,7 +185,7 @@ fn failed_handover_is_retried_with_new_backup() {
 
 #[test]
 fn isolated_new_primary_hands_over_to_connected_backup() {
-    let mut replicator = standby(periodic_output_machine());
+    let mut replicator = backup_loop(periodic_output_machine());
     let mut host = FakeHost::default();
     step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: GENERATION_1 }));
     step_with(&mut replicator, &mut host, Event::Network { reachable: false });

@@ -16,7 +16,7 @@ use crate::random::Rng;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_machine::CowSnapshot;
 use pollux_protocol::{Backup, Primary};
-use pollux_replica::{Active, DiskMode, Event, Pacing, ReplicaConfig, Replicator, Standby};
+use pollux_replica::{BackupLoop, DiskMode, Event, Pacing, PrimaryLoop, ReplicaConfig, Replicator};
 use pollux_types::{Generation, Lsn};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -127,12 +127,13 @@ impl Simulation {
         let InitialMachine { machine, trace } = initial;
         let protocol = self.process_config.protocol().clone();
         let primary = Primary::new_protected(protocol, generation, now, peer_of(backup));
-        let mut active = Active::new(machine, primary, self.process_config.replica_config.clone(), now, Vec::new());
+        let mut primary_loop =
+            PrimaryLoop::new(machine, primary, self.process_config.replica_config.clone(), now, Vec::new());
         self.hosts[host_id].set_trace(trace);
-        active.reissue(&mut SimIo::new(self, host_id), &BTreeSet::new());
+        primary_loop.reissue(&mut SimIo::new(self, host_id), &BTreeSet::new());
         let mut lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
         lease_checker.add_backup(peer_of(backup), generation);
-        self.hosts[host_id].start_replica(Replicator::Active(Box::new(active)), backup, lease_checker);
+        self.hosts[host_id].start_replica(Replicator::Primary(Box::new(primary_loop)), backup, lease_checker);
         self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("runs the VM in generation {generation}"));
         self.vm_running = true;
         self.last_primary = host_id;
@@ -177,13 +178,13 @@ impl Simulation {
             Some(lsn) => Backup::new_joining(protocol, generation, now, peer_of(primary), lsn),
             None => Backup::new(protocol, generation, now, peer_of(primary)),
         };
-        let standby = Standby::new(machine, backup, settings);
+        let backup_loop = BackupLoop::new(machine, backup, settings);
         self.checks.outputs.handle_join(host_id, primary, trace.clone());
         self.checks.digests.inherit_digests(host_id, primary, digest_count);
         self.hosts[host_id].history.is_joining = join_lsn.is_some();
         self.hosts[host_id].set_trace(trace);
         let lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
-        self.hosts[host_id].start_replica(Replicator::Standby(Box::new(standby)), primary, lease_checker);
+        self.hosts[host_id].start_replica(Replicator::Backup(Box::new(backup_loop)), primary, lease_checker);
         self.wake(host_id, self.now);
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct TakeoverCheck {
 
 impl Simulation {
     fn is_backup_of(&self, host: HostId, primary: HostId) -> bool {
-        matches!(self.hosts[host].replicator, Some(Replicator::Standby(_))) && self.hosts[host].peer == Some(primary)
+        matches!(self.hosts[host].replicator, Some(Replicator::Backup(_))) && self.hosts[host].peer == Some(primary)
     }
 
     /// Performs the check on the successor's host, and schedules the response.

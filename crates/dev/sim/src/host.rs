@@ -164,7 +164,7 @@ impl Host {
         peer: HostId,
         lease_checker: LeaseChecker,
     ) {
-        self.is_backup = matches!(replicator, Replicator::Standby(_));
+        self.is_backup = matches!(replicator, Replicator::Backup(_));
         self.state = ProcessState::Running(replicator.status().role);
         self.replicator = Some(replicator);
         self.peer = Some(peer);
@@ -192,12 +192,13 @@ impl Host {
 
     /// Returns whether the process is an unprotected primary.
     pub(crate) fn is_unprotected(&self) -> bool {
-        self.state == ProcessState::Running(Role::Unprotected) && matches!(self.replicator, Some(Replicator::Active(_)))
+        self.state == ProcessState::Running(Role::Unprotected)
+            && matches!(self.replicator, Some(Replicator::Primary(_)))
     }
 
     /// Returns whether the process is a primary with a backup.
     pub(crate) fn is_protected(&self) -> bool {
-        self.state == ProcessState::Running(Role::Primary) && matches!(self.replicator, Some(Replicator::Active(_)))
+        self.state == ProcessState::Running(Role::Primary) && matches!(self.replicator, Some(Replicator::Primary(_)))
     }
 
     /// Returns the hosts of this primary's backups.

@@ -179,7 +179,7 @@ impl Simulation {
 
     /// Moves the replica off the host.
     fn drain(&mut self, host: HostId, for_ns: u64) {
-        let is_primary = matches!(self.hosts[host].replicator, Some(Replicator::Active(_)));
+        let is_primary = matches!(self.hosts[host].replicator, Some(Replicator::Primary(_)));
         self.send_command(host, if is_primary { OperatorCommand::HandOver } else { OperatorCommand::Stop });
         self.hosts[host].down_until_ns = self.now + for_ns;
     }

@@ -458,7 +458,7 @@ impl Simulation {
         let process = self.hosts[host_id].process_id(host_id);
         let host = &mut self.hosts[host_id];
         // A backup that has just taken over holds back the outputs that it must repeat until its next iteration.
-        let was_primary = !std::mem::replace(&mut host.is_backup, matches!(replicator, Replicator::Standby(_)));
+        let was_primary = !std::mem::replace(&mut host.is_backup, matches!(replicator, Replicator::Backup(_)));
         host.generation = status.generation.0;
         host.replicator = Some(replicator);
         if !host.is_backup && !killed {
@@ -502,7 +502,7 @@ impl Simulation {
         self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("has finished: {outcome:?}"));
         let process = self.hosts[host_id].process_id(host_id);
         let is_holder = self.store.newest_holder() == Some(process);
-        let role = if self.hosts[host_id].is_backup { ReplicaRole::Standby } else { ReplicaRole::Active };
+        let role = if self.hosts[host_id].is_backup { ReplicaRole::Backup } else { ReplicaRole::Primary };
         let exit_kind = outcome.exit_kind();
         if let Outcome::Halted(cause) = &outcome {
             if self.plan.has_only_exchanges() && self.stats.crashes == 0 && !self.hosts[host_id].is_still_joining() {
@@ -534,7 +534,7 @@ impl Simulation {
             Some(retired_generation) => self.store.retire(self.now, process, retired_generation)?,
             None => true,
         };
-        if (role, exit_kind) == (ReplicaRole::Active, ExitKind::Clean) {
+        if (role, exit_kind) == (ReplicaRole::Primary, ExitKind::Clean) {
             self.vm_running = false;
             // A clean shutdown must retire the process's own generation, so that the VM can be started again.
             if is_confirmed && self.store.newest_holder() == Some(process) {

@@ -155,11 +155,11 @@ impl HistoryWriter {
     ) -> HostTime {
         let now = clock::now();
         self.check_writers(io, now);
-        self.report(matches!(replicator, Replicator::Active(_)), io, now);
+        self.report(matches!(replicator, Replicator::Primary(_)), io, now);
         match std::mem::replace(&mut self.stage, Stage::Idle) {
             Stage::Idle if now < self.due_at && (now < self.not_before || !self.is_recording_large(io)) => self.due_at,
             // A backup that only applies checkpoints has nothing to record until it takes over.
-            Stage::Idle if matches!(replicator, Replicator::Standby(_)) && !replicator.strategy().backup_executes() => {
+            Stage::Idle if matches!(replicator, Replicator::Backup(_)) && !replicator.strategy().backup_executes() => {
                 now.after(10 * RETRY_DELAY)
             }
             Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY),

@@ -169,7 +169,7 @@ impl Inspector {
     /// Follows the machine after each iteration: accepts new sessions, and keeps the memory of a guest that reboots.
     /// `heard_at` is when the last message of a peer arrived. `is_copied` means that a machine copy has the snapshot.
     pub(crate) fn track(&mut self, replicator: &mut Replicator<AnyMachine>, heard_at: HostTime, is_copied: bool) {
-        let backup = matches!(replicator, Replicator::Standby(_)).then(|| {
+        let backup = matches!(replicator, Replicator::Backup(_)).then(|| {
             let status = replicator.status();
             let is_log_complete = replicator.strategy().backup_executes();
             BackupProgress { received: status.lsn, executed: status.acked, heard_at, is_log_complete }

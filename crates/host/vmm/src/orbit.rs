@@ -39,7 +39,7 @@ struct TaskRole {
 impl TaskRole {
     fn of<M: Replayable>(replicator: &Replicator<M>) -> Self {
         let report = replicator.status();
-        let is_primary = matches!(replicator, Replicator::Active(_));
+        let is_primary = matches!(replicator, Replicator::Primary(_));
         let backup_runs_tasks =
             matches!(report.role, Role::Primary | Role::Backup) && replicator.strategy().backup_executes();
         Self { generation: report.generation, is_primary, runs_tasks: is_primary != backup_runs_tasks }

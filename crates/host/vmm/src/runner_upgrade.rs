@@ -36,7 +36,7 @@ impl RunnerUpgrades {
 
     /// Ends the pending request if it is due, or starts the next one. Returns whether the machine has got a request.
     pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, status: &SharedStatus) -> bool {
-        let is_primary = matches!(replicator, Replicator::Active(_));
+        let is_primary = matches!(replicator, Replicator::Primary(_));
         let Some(process) = replicator.machine().guest_process() else { return false };
         if let Some(pending) = &self.pending {
             let result = match process.poll_upgrade() {

@@ -6,8 +6,8 @@
 use pollux_machine::{Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
 use pollux_protocol::{Backup, ClaimResult, JoinFailure, Message, Primary, Role};
 use pollux_replica::{
-    Active, DiskCompletion, Event, HostIo, HostTime, JoinStart, NextStep, Pacing, PeerId, ReplicaConfig, ReplicaEvent,
-    Replicator, Standby,
+    BackupLoop, DiskCompletion, Event, HostIo, HostTime, JoinStart, NextStep, Pacing, PeerId, PrimaryLoop,
+    ReplicaConfig, ReplicaEvent, Replicator,
 };
 use pollux_types::*;
 use std::collections::{BTreeMap, VecDeque};
@@ -387,25 +387,25 @@ pub(crate) fn test_config() -> ReplicaConfig {
 
 pub(crate) fn unprotected_primary(machine: FakeMachine, config: ReplicaConfig) -> Replicator<FakeMachine> {
     let protocol = Primary::new_unprotected(config.protocol.clone(), GENERATION_1, HostTime(0), Lsn(1));
-    Replicator::Active(Box::new(Active::new(machine, protocol, config, HostTime(0), Vec::new())))
+    Replicator::Primary(Box::new(PrimaryLoop::new(machine, protocol, config, HostTime(0), Vec::new())))
 }
 
 pub(crate) fn protected_primary(machine: FakeMachine, config: ReplicaConfig) -> Replicator<FakeMachine> {
     let protocol = Primary::new_protected(config.protocol.clone(), GENERATION_1, HostTime(0), PEER);
-    Replicator::Active(Box::new(Active::new(machine, protocol, config, HostTime(0), Vec::new())))
+    Replicator::Primary(Box::new(PrimaryLoop::new(machine, protocol, config, HostTime(0), Vec::new())))
 }
 
-pub(crate) fn standby(machine: FakeMachine) -> Replicator<FakeMachine> {
+pub(crate) fn backup_loop(machine: FakeMachine) -> Replicator<FakeMachine> {
     let config = test_config();
     let protocol = Backup::new(config.protocol.clone(), GENERATION_1, HostTime(0), PEER);
-    Replicator::Standby(Box::new(Standby::new(machine, protocol, config)))
+    Replicator::Backup(Box::new(BackupLoop::new(machine, protocol, config)))
 }
 
 /// Returns a backup that is still in its initial sync.
 pub(crate) fn joining_backup(machine: FakeMachine) -> Replicator<FakeMachine> {
     let config = test_config();
     let protocol = Backup::new_joining(config.protocol.clone(), GENERATION_1, HostTime(0), PEER, Lsn(0));
-    Replicator::Standby(Box::new(Standby::new(machine, protocol, config)))
+    Replicator::Backup(Box::new(BackupLoop::new(machine, protocol, config)))
 }
 
 /// Adds a backup to an unprotected primary, and acknowledges all records until the backup has joined.

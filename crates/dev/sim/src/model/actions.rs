@@ -117,7 +117,7 @@ impl ModelState {
     fn host_actions(&self, host: usize, actions: &mut Vec<Action>) {
         let host_state = &self.hosts[host];
         let timeout = match &host_state.process {
-            ProcessState::Active(primary) => {
+            ProcessState::Primary(primary) => {
                 let can_run = host_state.machine.icount < self.budget.slices * SLICE_STEPS;
                 if can_run && primary.run_mode(host_state.now()) != RunMode::Pause {
                     actions.push(Action::RunSlice { host, input: false });
@@ -134,7 +134,7 @@ impl ModelState {
                 }
                 Primary::next_timeout(primary)
             }
-            ProcessState::Standby(backup) => {
+            ProcessState::Backup(backup) => {
                 actions.push(Action::EmitEffects { host });
                 if !host_state.disk_hangs {
                     actions.push(Action::Replay { host });
@@ -173,7 +173,7 @@ impl ModelState {
     fn join_actions(&self, host: usize, actions: &mut Vec<Action>) {
         let host_state = &self.hosts[host];
         let budget = &self.budget;
-        if host_state.paused || !matches!(host_state.process, ProcessState::Active(_)) {
+        if host_state.paused || !matches!(host_state.process, ProcessState::Primary(_)) {
             return;
         }
         if budget.joins > 0 {
@@ -198,10 +198,10 @@ impl ModelState {
     fn host_faults(&self, host: usize, actions: &mut Vec<Action>) {
         let host_state = &self.hosts[host];
         let budget = &self.budget;
-        let is_replica = matches!(host_state.process, ProcessState::Active(_) | ProcessState::Standby(_));
+        let is_replica = matches!(host_state.process, ProcessState::Primary(_) | ProcessState::Backup(_));
         if budget.crashes > 0 && host_state.is_up() {
             actions.push(Action::Crash { host });
-            if matches!(host_state.process, ProcessState::Active(_)) {
+            if matches!(host_state.process, ProcessState::Primary(_)) {
                 actions.push(Action::CrashAfterRelease { host });
             }
         }
@@ -227,7 +227,7 @@ impl ModelState {
         if requested || host_state.wants_handover() {
             actions.push(Action::HandOver { host });
         }
-        if budget.backup_removals > 0 && matches!(host_state.process, ProcessState::Standby(_)) && !host_state.paused {
+        if budget.backup_removals > 0 && matches!(host_state.process, ProcessState::Backup(_)) && !host_state.paused {
             actions.push(Action::RemoveBackup { host });
         }
     }
@@ -250,7 +250,7 @@ impl ModelState {
             actions.extend((0..queued).map(|at| Action::Lose { wire, position: at }));
         }
         let receiver = &self.hosts[at.to];
-        let is_receiving = matches!(receiver.process, ProcessState::Active(_) | ProcessState::Standby(_))
+        let is_receiving = matches!(receiver.process, ProcessState::Primary(_) | ProcessState::Backup(_))
             && !receiver.paused
             && !at.closed;
         if is_receiving && (budget.link_losses > 0 || at.has_pending_close(budget)) {

@@ -34,7 +34,7 @@ impl Host {
     /// Returns the hosts that receive this primary's log.
     pub(super) fn backup_hosts(&self) -> Vec<usize> {
         match &self.process {
-            ProcessState::Active(primary) => primary.backups().map(host_of).collect(),
+            ProcessState::Primary(primary) => primary.backups().map(host_of).collect(),
             _ => Vec::new(),
         }
     }
@@ -71,7 +71,7 @@ impl Host {
 
     /// Returns whether the protocol's lease extends past the time at which a backup may take over.
     pub(super) fn overestimates_lease(&self) -> bool {
-        matches!(&self.process, ProcessState::Active(primary) if !self.runs_unprotected() && primary.lease_expiry() > HostTime(self.lease_expiry()))
+        matches!(&self.process, ProcessState::Primary(primary) if !self.runs_unprotected() && primary.lease_expiry() > HostTime(self.lease_expiry()))
     }
 }
 
@@ -80,7 +80,7 @@ impl ModelState {
     pub(super) fn track_backups(&mut self, host: usize) {
         let backups = self.hosts[host].backup_hosts();
         self.hosts[host].leases.retain(|lease| backups.contains(&lease.backup));
-        let ProcessState::Active(_) = self.hosts[host].process else { return };
+        let ProcessState::Primary(_) = self.hosts[host].process else { return };
         let Some((Role::Claiming, current)) = self.hosts[host].role() else { return self.hosts[host].kept = None };
         let generation = current.next();
         if self.hosts[host].kept.as_ref().is_none_or(|kept| kept.generation != generation) {
@@ -123,7 +123,7 @@ impl ModelState {
     /// Checks that every backup that may take over from `host` has received the log up to `output`.
     pub(super) fn check_backups_have_log(&mut self, host: usize, output: &StubOutput) {
         let lacks_log = |backup: &Host| match &backup.process {
-            ProcessState::Standby(protocol) if backup.has_role(Role::Backup) => {
+            ProcessState::Backup(protocol) if backup.has_role(Role::Backup) => {
                 let received = protocol.record(protocol.status().lsn).map_or(0, |newest| newest.icount.0);
                 received.max(backup.machine.icount.into()) < output.icount.into()
             }

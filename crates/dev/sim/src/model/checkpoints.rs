@@ -20,7 +20,7 @@ pub(super) const REMUS: Strategy = Strategy::Remus { every_ms: NonZeroU32::MAX }
 impl ModelState {
     /// Records the strategy in the replication log when the primary gets a backup.
     pub(super) fn log_strategy(&mut self, host: usize) {
-        let ProcessState::Active(primary) = &self.hosts[host].process else { return };
+        let ProcessState::Primary(primary) = &self.hosts[host].process else { return };
         if self.budget.use_checkpoints {
             self.set_strategy(host, STRATEGY);
         } else if self.budget.use_remus && !primary.is_checkpointing() {
@@ -30,7 +30,7 @@ impl ModelState {
 
     fn set_strategy(&mut self, host: usize, strategy: Strategy) {
         let host_state = &mut self.hosts[host];
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             let primary = Arc::make_mut(primary);
             primary.append_record(icount(host_state.machine.icount), RecordBody::Control(strategy.control_record()));
             primary.set_strategy(strategy);
@@ -40,7 +40,7 @@ impl ModelState {
 
     /// Returns false if the strategy may not change now.
     pub(super) fn change_strategy(&mut self, host: usize) -> bool {
-        let ProcessState::Active(primary) = &self.hosts[host].process else { return false };
+        let ProcessState::Primary(primary) = &self.hosts[host].process else { return false };
         if primary.backups().next().is_none() || primary.is_speculating() && !primary.is_synchronized() {
             return false;
         }
@@ -52,7 +52,7 @@ impl ModelState {
 
     /// Returns whether an output or a join waits for a checkpoint that can begin.
     fn needs_checkpoint(&self, host: usize) -> bool {
-        matches!(&self.hosts[host].process, ProcessState::Active(primary) if primary.is_speculating() && primary.is_checkpoint_due())
+        matches!(&self.hosts[host].process, ProcessState::Primary(primary) if primary.is_speculating() && primary.is_checkpoint_due())
     }
 
     /// Does what a fault-free primary with `remus` must do.
@@ -67,7 +67,7 @@ impl ModelState {
     /// Returns whether a new checkpoint is allowed.
     pub(super) fn can_checkpoint(&self, host: usize) -> bool {
         let host_state = &self.hosts[host];
-        let allowed = matches!(&host_state.process, ProcessState::Active(primary) if primary.may_begin_checkpoint());
+        let allowed = matches!(&host_state.process, ProcessState::Primary(primary) if primary.may_begin_checkpoint());
         let is_wanted = self.budget.checkpoints > 0 || self.needs_checkpoint(host);
         allowed && !host_state.paused && host_state.checkpoint_parts.is_empty() && is_wanted
     }
@@ -78,7 +78,7 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         let position = icount(host_state.machine.icount);
-        let ProcessState::Active(primary) = &mut host_state.process else { return false };
+        let ProcessState::Primary(primary) = &mut host_state.process else { return false };
         let primary = Arc::make_mut(primary);
         primary.flush(now, position, NO_TIME);
         primary.append_record(position, RecordBody::Progress);
@@ -97,7 +97,9 @@ impl ModelState {
     /// Queues as many checkpoint parts as fit.
     pub(super) fn queue_checkpoint_parts(&mut self, host: usize) {
         let host_state = &mut self.hosts[host];
-        let ProcessState::Active(primary) = &mut host_state.process else { return host_state.checkpoint_parts.clear() };
+        let ProcessState::Primary(primary) = &mut host_state.process else {
+            return host_state.checkpoint_parts.clear();
+        };
         if !primary.is_checkpointing() {
             return host_state.checkpoint_parts.clear();
         }
@@ -114,7 +116,7 @@ impl ModelState {
     pub(super) fn install_checkpoint(&mut self, host: usize) -> bool {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        let ProcessState::Standby(backup) = &mut host_state.process else { return false };
+        let ProcessState::Backup(backup) = &mut host_state.process else { return false };
         if !self.budget.use_checkpoints && !self.budget.use_remus {
             return false;
         }

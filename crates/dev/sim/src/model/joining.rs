@@ -70,7 +70,7 @@ impl ModelState {
         }
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        let ProcessState::Active(primary) = &mut host_state.process else { return false };
+        let ProcessState::Primary(primary) = &mut host_state.process else { return false };
         let generation = primary.status().generation;
         let Some(last_lsn) = Arc::make_mut(primary).begin_join(now) else { return false };
         host_state.machine_copy =
@@ -106,7 +106,7 @@ impl ModelState {
     fn can_start_join(&self, host: usize) -> bool {
         let has_join_in_progress = |primary: &Primary| primary.join_backlog_bytes().is_some();
         self.runs_vm(host)
-            && !matches!(&self.hosts[host].process, ProcessState::Active(primary) if has_join_in_progress(primary))
+            && !matches!(&self.hosts[host].process, ProcessState::Primary(primary) if has_join_in_progress(primary))
     }
 
     /// Returns whether `host` runs the VM, protected or not.
@@ -150,10 +150,10 @@ impl ModelState {
         };
         let mut backup = Backup::new_joining(settings, generation, new_host.now(), peer_of(host), last_lsn);
         backup.handle_network(new_host.now(), has_network);
-        self.hosts[to] = Host { process: ProcessState::Standby(Arc::new(backup)), ..new_host };
+        self.hosts[to] = Host { process: ProcessState::Backup(Arc::new(backup)), ..new_host };
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to));
         }
         self.run_commands(host);
@@ -163,7 +163,7 @@ impl ModelState {
     pub(super) fn abort_join(&mut self, host: usize) {
         let host_state = &mut self.hosts[host];
         host_state.machine_copy = None;
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             Arc::make_mut(primary).cancel_join();
         }
         self.run_commands(host);
@@ -174,7 +174,7 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         let position = icount(host_state.machine.icount);
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             Arc::make_mut(primary).flush(now, position, NO_TIME);
         }
         self.run_commands(host);
@@ -193,7 +193,7 @@ impl ModelState {
     pub(super) fn update_primary(&mut self, host: usize, change: impl FnOnce(&mut Primary, HostTime)) {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             change(Arc::make_mut(primary), now);
         }
         self.run_commands(host);
@@ -202,7 +202,7 @@ impl ModelState {
     /// Checks that a primary without a backup holds back no outputs, even during a join, and does not start an election
     /// when no backup could have taken over.
     pub(super) fn check_unprotected(&mut self, host: usize) {
-        let ProcessState::Active(primary) = &self.hosts[host].process else { return };
+        let ProcessState::Primary(primary) = &self.hosts[host].process else { return };
         let status = primary.status();
         let newest = self.newest.map(|(generation, _)| generation);
         let is_violated = match status.role {

@@ -41,7 +41,7 @@ impl ModelState {
         let mut unprotected_count = 0;
         for host_state in self.hosts.iter().filter(|host_state| host_state.runs_unprotected()) {
             unprotected_count += 1;
-            let ProcessState::Active(primary) = &host_state.process else { continue };
+            let ProcessState::Primary(primary) = &host_state.process else { continue };
             let status = primary.status();
             let is_superseded = self.newest.is_some_and(|(newest, _)| newest > status.generation);
             if is_superseded || unprotected_count > 1 {
@@ -118,7 +118,7 @@ impl ModelState {
             }
             while self.replay(host) {}
             let may_run = match &self.hosts[host].process {
-                ProcessState::Active(primary) => primary.run_mode(self.hosts[host].now()) != RunMode::Pause,
+                ProcessState::Primary(primary) => primary.run_mode(self.hosts[host].now()) != RunMode::Pause,
                 _ => false,
             };
             if may_run && self.hosts[host].machine.icount < u8::MAX - SLICE_STEPS {

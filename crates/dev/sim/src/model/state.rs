@@ -107,9 +107,9 @@ pub enum DownReason {
 #[derive(Clone, Hash, Debug)]
 pub enum ProcessState {
     /// Runs the VM.
-    Active(Arc<Primary>),
+    Primary(Arc<Primary>),
     /// Replays the VM.
-    Standby(Arc<Backup>),
+    Backup(Arc<Backup>),
     /// A new process that tries to boot the VM from reset.
     Starting {
         /// Whether a backup is waiting on the other host.
@@ -307,15 +307,15 @@ impl Host {
     /// Returns whether the primary wants to hand over because it lost the client network.
     #[must_use]
     pub fn wants_handover(&self) -> bool {
-        matches!(&self.process, ProcessState::Active(primary) if !self.paused && primary.wants_handover(self.now()))
+        matches!(&self.process, ProcessState::Primary(primary) if !self.paused && primary.wants_handover(self.now()))
     }
 
     /// Returns the role and generation, if the host has a replica.
     #[must_use]
     pub fn role(&self) -> Option<(Role, Generation)> {
         let status = match &self.process {
-            ProcessState::Active(primary) => primary.status(),
-            ProcessState::Standby(backup) => backup.status(),
+            ProcessState::Primary(primary) => primary.status(),
+            ProcessState::Backup(backup) => backup.status(),
             ProcessState::Starting { .. } | ProcessState::Down(_) => return None,
         };
         Some((status.role, status.generation))
@@ -324,7 +324,7 @@ impl Host {
     /// Returns whether the host is an unprotected primary.
     #[must_use]
     pub fn runs_unprotected(&self) -> bool {
-        matches!(self.process, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Unprotected, _)))
+        matches!(self.process, ProcessState::Primary(_)) && matches!(self.role(), Some((Role::Unprotected, _)))
     }
 
     #[must_use]
@@ -335,7 +335,8 @@ impl Host {
     /// Returns whether the host is the primary in a generation after `older`.
     #[must_use]
     pub fn is_active_after(&self, older: Generation) -> bool {
-        matches!(self.process, ProcessState::Active(_)) && self.role().is_some_and(|(_, generation)| generation > older)
+        matches!(self.process, ProcessState::Primary(_))
+            && self.role().is_some_and(|(_, generation)| generation > older)
     }
 
     /// Returns whether the host has a process.
@@ -363,7 +364,7 @@ impl ModelState {
         ];
         if roles != InitialRoles::Unprotected {
             hosts[0].peer = Some(1);
-            hosts[1] = Host { peer: Some(0), ..Host::new(ProcessState::Standby(Arc::new(backup))) };
+            hosts[1] = Host { peer: Some(0), ..Host::new(ProcessState::Backup(Arc::new(backup))) };
             hosts[1].primary_holder = Some(Holder { host: 0, incarnation: hosts[0].incarnation });
         }
         hosts.extend((bounds.starts + bounds.joins > 0 && roles != InitialRoles::Unprotected).then(spare));
@@ -405,7 +406,7 @@ impl ModelState {
     #[must_use]
     pub fn claim_request(&self, host: usize, generation: Generation) -> ClaimRequest {
         // For a primary, the previous holder is the primary itself.
-        let primary = if matches!(self.hosts[host].process, ProcessState::Active(_)) {
+        let primary = if matches!(self.hosts[host].process, ProcessState::Primary(_)) {
             None
         } else {
             self.hosts[host].primary_holder
@@ -487,8 +488,8 @@ impl ModelState {
         let mut full = self.wires.iter().filter(|wire| wire.from == from && is_full(wire)).peekable();
         full.peek().is_none() || {
             let next = match &self.hosts[from].process {
-                ProcessState::Active(primary) => Primary::clone(primary).poll_message(),
-                ProcessState::Standby(backup) => Backup::clone(backup).poll_message(),
+                ProcessState::Primary(primary) => Primary::clone(primary).poll_message(),
+                ProcessState::Backup(backup) => Backup::clone(backup).poll_message(),
                 ProcessState::Starting { .. } | ProcessState::Down(_) => None,
             };
             next.is_none_or(|(to, _)| full.all(|wire| wire.to != host_of(to)))

@@ -75,8 +75,8 @@ impl ModelState {
                 host_state.has_network = false;
                 let now = host_state.now();
                 match &mut host_state.process {
-                    ProcessState::Active(primary) => Arc::make_mut(primary).handle_network(now, false),
-                    ProcessState::Standby(backup) => Arc::make_mut(backup).handle_network(now, false),
+                    ProcessState::Primary(primary) => Arc::make_mut(primary).handle_network(now, false),
+                    ProcessState::Backup(backup) => Arc::make_mut(backup).handle_network(now, false),
                     ProcessState::Starting { .. } | ProcessState::Down(_) => {}
                 }
                 self.run_commands(host);
@@ -89,7 +89,7 @@ impl ModelState {
             }
             Action::RemoveBackup { host } => {
                 self.budget.backup_removals -= 1;
-                if let ProcessState::Standby(backup) = &mut self.hosts[host].process {
+                if let ProcessState::Backup(backup) = &mut self.hosts[host].process {
                     Arc::make_mut(backup).leave();
                 }
                 self.run_commands(host);
@@ -172,7 +172,7 @@ impl ModelState {
         }
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        let ProcessState::Active(primary) = &mut host_state.process else { return };
+        let ProcessState::Primary(primary) = &mut host_state.process else { return };
         let primary = Arc::make_mut(primary);
         if input {
             let value = host as u8 + 1;
@@ -191,7 +191,7 @@ impl ModelState {
     pub(super) fn emit_effects(&mut self, host: usize, with_messages: bool) -> bool {
         let now = self.hosts[host].now();
         let mut acted = false;
-        while let ProcessState::Active(primary) = &mut self.hosts[host].process {
+        while let ProcessState::Primary(primary) = &mut self.hosts[host].process {
             let Some(output) = Arc::make_mut(primary).poll_release(now) else { break };
             acted = true;
             if let Some(stub_output) = StubOutput::from_output(&output) {
@@ -219,8 +219,8 @@ impl ModelState {
 
     fn poll_message(&mut self, host: usize) -> Option<(PeerId, Message)> {
         match &mut self.hosts[host].process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).poll_message(),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).poll_message(),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).poll_message(),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).poll_message(),
             ProcessState::Starting { .. } | ProcessState::Down(_) => None,
         }
     }
@@ -262,7 +262,7 @@ impl ModelState {
         let position = icount(host_state.machine.icount);
         let backups = host_state.backup_hosts();
         let is_isolated = host_state.wants_handover();
-        if let ProcessState::Active(primary) = &mut host_state.process {
+        if let ProcessState::Primary(primary) = &mut host_state.process {
             Arc::make_mut(primary).hand_over(now, position, NO_TIME, None);
         }
         self.check_successor(host, &backups, is_isolated);
@@ -286,8 +286,8 @@ impl ModelState {
         host_state.paused = false;
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_tick(now),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_tick(now),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).handle_tick(now),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).handle_tick(now),
             ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(host);
@@ -300,8 +300,8 @@ impl ModelState {
         let host_state = &mut self.hosts[self.wires[wire].to];
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_sign_of_life(now, from),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_sign_of_life(now, from),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).handle_sign_of_life(now, from),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).handle_sign_of_life(now, from),
             ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
     }
@@ -325,8 +325,8 @@ impl ModelState {
         }
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_message(now, from, message),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_message(now, from, message),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).handle_message(now, from, message),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).handle_message(now, from, message),
             ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(to);
@@ -343,7 +343,7 @@ impl ModelState {
             return true;
         }
         let host_state = &mut self.hosts[host];
-        let ProcessState::Standby(backup) = &mut host_state.process else { return false };
+        let ProcessState::Backup(backup) = &mut host_state.process else { return false };
         let Some(record) = backup.next_record().cloned() else { return false };
         let backup = Arc::make_mut(backup);
         let outputs = host_state.machine.run(u8::try_from(record.icount.0).unwrap_or(u8::MAX));
@@ -401,8 +401,8 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_claim_result(now, generation, claim_result),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_claim_result(now, generation, claim_result),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).handle_claim_result(now, generation, claim_result),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).handle_claim_result(now, generation, claim_result),
             ProcessState::Starting { has_backup, .. } => {
                 let has_backup = *has_backup;
                 self.finish_start(host, generation, claim_result, has_backup);
@@ -432,10 +432,10 @@ impl ModelState {
         host_state.process = match claim_result {
             ClaimResult::Won if has_backup => {
                 let backup = peer_of(host_state.peer.expect("a protected start has a backup"));
-                ProcessState::Active(Arc::new(Primary::new_protected(config, generation, host_state.now(), backup)))
+                ProcessState::Primary(Arc::new(Primary::new_protected(config, generation, host_state.now(), backup)))
             }
             ClaimResult::Won => {
-                ProcessState::Active(Arc::new(Primary::new_unprotected(config, generation, host_state.now(), Lsn(1))))
+                ProcessState::Primary(Arc::new(Primary::new_unprotected(config, generation, host_state.now(), Lsn(1))))
             }
             _ => ProcessState::Down(DownReason::AlreadyRunning),
         };
@@ -497,8 +497,8 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_link_lost(now, from),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_link_lost(now, from),
+            ProcessState::Primary(primary) => Arc::make_mut(primary).handle_link_lost(now, from),
+            ProcessState::Backup(backup) => Arc::make_mut(backup).handle_link_lost(now, from),
             ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(host);
@@ -522,7 +522,7 @@ impl ModelState {
         loop {
             let host_state = &mut self.hosts[host];
             let halt = match &mut host_state.process {
-                ProcessState::Active(primary) => match Arc::make_mut(primary).poll_command() {
+                ProcessState::Primary(primary) => match Arc::make_mut(primary).poll_command() {
                     None => return,
                     Some(PrimaryCommand::Claim(generation)) => {
                         self.submit_claim(host, generation);
@@ -545,7 +545,7 @@ impl ModelState {
                     Some(PrimaryCommand::ExpectSuccessor(_)) => unreachable!("the model has no exchange of roles"),
                     Some(PrimaryCommand::Halt(reason)) => reason,
                 },
-                ProcessState::Standby(backup) => match Arc::make_mut(backup).poll_command() {
+                ProcessState::Backup(backup) => match Arc::make_mut(backup).poll_command() {
                     None => return,
                     Some(BackupCommand::Claim(generation)) => {
                         self.submit_claim(host, generation);
@@ -586,12 +586,12 @@ impl ModelState {
         self.check_unprotected(host);
     }
 
-    /// Takes over like `Standby::take_over`, repeating the outputs that may not have been released.
+    /// Takes over like `BackupLoop::take_over`, repeating the outputs that may not have been released.
     fn take_over(&mut self, host: usize, generation: Generation, next_lsn: Lsn) {
         let config = protocol_config(&self.budget);
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
-        let ProcessState::Standby(backup) = &host_state.process else { return };
+        let ProcessState::Backup(backup) = &host_state.process else { return };
         let released = backup.released_lsn();
         let mut primary = Primary::from_backup(backup, config, generation, now, next_lsn);
         for output in host_state.unconfirmed.drain(..) {
@@ -600,7 +600,7 @@ impl ModelState {
             }
         }
         primary.flush(now, icount(host_state.machine.icount), NO_TIME);
-        host_state.process = ProcessState::Active(Arc::new(primary));
+        host_state.process = ProcessState::Primary(Arc::new(primary));
     }
 }
 

@@ -82,7 +82,7 @@ impl Simulation {
     pub(crate) fn cancel_join(&mut self, host_id: HostId) {
         if let Some(replicator) = &mut self.hosts[host_id].replicator {
             replicator.cancel_join();
-            if let Replicator::Active(_) = replicator {
+            if let Replicator::Primary(_) = replicator {
                 replicator.machine().discard_snapshot();
             }
             self.wake(host_id, self.now);

@@ -194,9 +194,9 @@ mod tests {
         assert_eq!(first.acquire().unwrap(), Decision::Won);
         assert_ne!(second.acquire().unwrap(), Decision::Won);
         let exited = Outcome::PoweredOff { status: 0 };
-        second.retire_after(ReplicaRole::Active, &exited, Generation(1));
+        second.retire_after(ReplicaRole::Primary, &exited, Generation(1));
         assert_eq!(find("b").unwrap_err().downcast::<Error>().unwrap().code, ErrorCode::HeldElsewhere);
-        first.retire_after(ReplicaRole::Active, &exited, Generation(1));
+        first.retire_after(ReplicaRole::Primary, &exited, Generation(1));
         assert_eq!(find("b").unwrap().generation, Generation(3));
     }
 }

@@ -465,7 +465,7 @@ mod tests {
     use pollux_api::spec::{Machine, VmSpec};
     use pollux_api::{ByteSize, Spec};
     use pollux_protocol::Primary;
-    use pollux_replica::Active;
+    use pollux_replica::PrimaryLoop;
     use pollux_types::{Generation, Lsn};
 
     const TINY_KERNEL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/tiny/tiny.elf");
@@ -479,7 +479,8 @@ mod tests {
         let settings = crate::settings::settings(&spec);
         let now = clock::now();
         let protocol = Primary::new_unprotected(settings.protocol.clone(), Generation(1), now, Lsn(1));
-        let mut replicator = Replicator::Active(Box::new(Active::new(machine, protocol, settings, now, Vec::new())));
+        let mut replicator =
+            Replicator::Primary(Box::new(PrimaryLoop::new(machine, protocol, settings, now, Vec::new())));
         let mut io = SystemIo::new().expect("create the poller");
         let (mut copier, handle) = MachineCopier::new(io.sender());
 

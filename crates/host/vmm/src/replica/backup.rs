@@ -20,7 +20,7 @@ use pollux_codec::message::Greet;
 use pollux_io::clock;
 use pollux_machine::MemorySource;
 use pollux_protocol::{Backup, Strategy};
-use pollux_replica::{HostIo, PeerId, Replicator, Standby};
+use pollux_replica::{BackupLoop, HostIo, PeerId, Replicator};
 use pollux_store::StoreUrl;
 use std::time::Duration;
 
@@ -144,8 +144,8 @@ fn start_replay(
     settings.protocol.strategy = Strategy::default();
     let protocol =
         Backup::new_joining(settings.protocol.clone(), claim.generation, clock::now(), PRIMARY_PEER_ID, snapshot_lsn);
-    let standby = Standby::new(machine, protocol, settings);
-    Ok(Replicator::Standby(Box::new(standby)))
+    let backup_loop = BackupLoop::new(machine, protocol, settings);
+    Ok(Replicator::Backup(Box::new(backup_loop)))
 }
 
 /// Looks up in the store who won the election that the peer claims to have won, and the winner's secret.

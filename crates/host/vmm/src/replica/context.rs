@@ -145,7 +145,7 @@ impl ReplicaContext {
         self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, replicator, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
         let exit = crate::exit::report(&outcome);
-        if matches!(replicator, Replicator::Active(_)) && !matches!(outcome, Outcome::Halted(_)) {
+        if matches!(replicator, Replicator::Primary(_)) && !matches!(outcome, Outcome::Halted(_)) {
             self.save_output(replicator.machine(), exit.status);
         }
         (outcome, exit)

@@ -20,7 +20,7 @@ use pollux_io::clock;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_machine::SnapshotChunks;
 use pollux_protocol::{ClaimResult, Primary};
-use pollux_replica::{Active, Event, HostIo, ReplicaConfig, Replicator};
+use pollux_replica::{Event, HostIo, PrimaryLoop, ReplicaConfig, Replicator};
 use pollux_storage::label::LABEL_TIMEOUT;
 use pollux_types::{Generation, Lsn};
 use std::collections::BTreeSet;
@@ -125,9 +125,9 @@ fn start_active(
 ) -> Replicator<AnyMachine> {
     let now = clock::now();
     let protocol = Primary::new_unprotected(settings.protocol.clone(), generation, now, Lsn(1));
-    let mut active = Active::new(machine, protocol, settings, now, Vec::new());
-    active.reissue(io, &BTreeSet::new());
-    Replicator::Active(Box::new(active))
+    let mut primary_loop = PrimaryLoop::new(machine, protocol, settings, now, Vec::new());
+    primary_loop.reissue(io, &BTreeSet::new());
+    Replicator::Primary(Box::new(primary_loop))
 }
 
 /// Runs the startup protocol without a backup, which claims the generation and labels the disks.

@@ -54,7 +54,7 @@ impl RunLoop {
         let mut stall_log_limiter = RateLimiter::default();
         loop {
             let iteration_start = clock::now().0;
-            let is_primary = matches!(replicator, Replicator::Active(_));
+            let is_primary = matches!(replicator, Replicator::Primary(_));
             io.begin_iteration(is_primary);
             let readers = log_readers(replicator, io);
             let has_work = match replicator.machine().guest_process() {
@@ -62,7 +62,7 @@ impl RunLoop {
                 None => false,
             };
             let next = replicator.step(io);
-            if is_primary && matches!(replicator, Replicator::Standby(_)) {
+            if is_primary && matches!(replicator, Replicator::Backup(_)) {
                 sessions.end_all();
             }
             io.links.set_monitored(|peer| replicator.is_monitored_by(peer));
@@ -109,7 +109,7 @@ impl RunLoop {
 }
 
 fn poll_growth(growth: &mut VolumeGrowth, replicator: &mut Replicator<AnyMachine>, io: &SystemIo) {
-    if !matches!(replicator, Replicator::Active(_)) {
+    if !matches!(replicator, Replicator::Primary(_)) {
         return growth.reset();
     }
     let machine = replicator.machine();
@@ -121,7 +121,7 @@ fn poll_growth(growth: &mut VolumeGrowth, replicator: &mut Replicator<AnyMachine
 /// Returns what replays the log of a primary, or `None` on a backup.
 fn log_readers(replicator: &Replicator<AnyMachine>, io: &SystemIo) -> Option<LogReaders> {
     let is_recorded = io.recorders.current.is_some() || io.recorders.next.is_some();
-    matches!(replicator, Replicator::Active(_)).then(|| match replicator.backups().is_empty() {
+    matches!(replicator, Replicator::Primary(_)).then(|| match replicator.backups().is_empty() {
         _ if replicator.strategy().is_speculative() => LogReaders::None,
         false if replicator.strategy().backup_executes() => LogReaders::Backup,
         false => LogReaders::Deferred,
@@ -201,7 +201,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
     let store_fault = io.join.probe().and_then(StoreProbe::fault);
     let guest_usage = replicator.machine().guest_process().map(|process| process.usage()).unwrap_or_default();
     let usage = measure_usage(guest_usage, io);
-    let is_primary = matches!(replicator, Replicator::Active(_));
+    let is_primary = matches!(replicator, Replicator::Primary(_));
     let bottleneck = match replicator.machine().guest_process() {
         Some(process) if is_primary => detector.handle_sample(Sample {
             at_ns: usage.at_ns,

@@ -378,7 +378,7 @@ impl StartupState {
         primary.queue_goodbye();
         self.ended_generations.insert(generation);
         self.send_pending_messages(process);
-        let role = ReplicaRole::Active;
+        let role = ReplicaRole::Primary;
         match generation_to_retire(role, ExitKind::Clean, generation) {
             Some(generation) => self.processes[process].state = ProcessState::Retiring(generation),
             None => self.terminate(process, ExitReason::VmExited),

@@ -13,7 +13,7 @@ fn unblocked_request_can_complete_at_same_icount() {
         outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, completion_record(2))]));
     run_until_blocked(&mut replicator, &mut host);
@@ -34,7 +34,7 @@ fn request_unblocked_by_last_record_is_submitted_once() {
         outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1))]));
     run_until_blocked(&mut replicator, &mut host);
@@ -54,7 +54,7 @@ fn output_before_unreleased_barrier_at_same_icount_is_repeated() {
         outputs_on_completion: BTreeMap::from([(1, vec![console_byte(b'b')])]),
         ..FakeMachine::default()
     };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let log = [(100, RecordBody::OutputBarrier), (100, completion_record(1)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
@@ -71,7 +71,7 @@ fn output_before_unreleased_barrier_at_same_icount_is_repeated() {
 
 #[test]
 fn released_power_off_is_repeated_at_takeover() {
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost::default();
     let log = [(100, RecordBody::Input(Input::PowerButton)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
@@ -87,7 +87,7 @@ fn released_power_off_is_repeated_at_takeover() {
 fn stopped_workload_stays_stopped_at_takeover() {
     let machine =
         FakeMachine { outputs_at: BTreeMap::from([(150, vec![console_byte(b'x')])]), ..FakeMachine::default() };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let log = [(100, RecordBody::Control(Control::Stop)), (100, RecordBody::OutputBarrier)];
     host.events.push_back(records_event(1, 0, &log));
@@ -101,7 +101,7 @@ fn stopped_workload_stays_stopped_at_takeover() {
 #[test]
 fn stop_during_final_replay_takes_effect_after_takeover() {
     let machine = FakeMachine { outputs_at: BTreeMap::from([(90, vec![flush_request(1)])]), ..FakeMachine::default() };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, RecordBody::OutputBarrier)]));
     queue_takeover_events(&mut host);
@@ -118,8 +118,8 @@ fn stop_during_final_replay_takes_effect_after_takeover() {
 }
 
 #[test]
-fn standby_acknowledges_between_hash_batches() {
-    let mut replicator = standby(FakeMachine { dirty_pages: 10_000, ..FakeMachine::default() });
+fn backup_acknowledges_between_hash_batches() {
+    let mut replicator = backup_loop(FakeMachine { dirty_pages: 10_000, ..FakeMachine::default() });
     let mut host = FakeHost::default();
     let digest = Digest { harts: vec![100], ..Digest::default() };
     host.events.push_back(records_event(1, 0, &[(100, RecordBody::Digest(digest))]));
@@ -151,7 +151,7 @@ fn backup_after_goodbye() -> (Replicator<FakeMachine>, FakeHost) {
     host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (1_000_000, stop)]));
     host.events.push_back(exit_notification());
     host.events.push_back(Event::LinkLost(PEER));
-    (standby(machine), host)
+    (backup_loop(machine), host)
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn backup_replays_to_workload_exit_before_leaving() {
 
 #[test]
 fn backup_with_hung_disk_leaves_with_goodbye() {
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost::default();
     host.events.push_back(records_event(1, 0, &[(100, RecordBody::Progress)]));
     run_until_blocked(&mut replicator, &mut host);
@@ -202,7 +202,7 @@ fn replay_ahead_backup_submits_checkpoint_requests_once() {
         is_native: true,
         ..FakeMachine::default()
     };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let control = Control::Checkpoints(CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: true });
     let log = [
@@ -233,7 +233,7 @@ fn replay_ahead_backup_submits_checkpoint_requests_once() {
 #[test]
 fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
     let machine = FakeMachine { is_native: true, ..FakeMachine::default() };
-    let mut replicator = standby(machine);
+    let mut replicator = backup_loop(machine);
     let mut host = FakeHost::default();
     let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
     let log = [
@@ -257,7 +257,7 @@ fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
 
 #[test]
 fn native_backup_with_checkpoints_executes_before_the_send_window_is_full() {
-    let mut replicator = standby(FakeMachine { is_native: true, ..FakeMachine::default() });
+    let mut replicator = backup_loop(FakeMachine { is_native: true, ..FakeMachine::default() });
     let mut host = FakeHost::default();
     let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
     let frame = vec![0; test_config().protocol.send_window_bytes as usize / 3];
@@ -278,7 +278,7 @@ fn host_can_stop_machine_at_console_output() {
     };
     for (mut replicator, log) in [
         (
-            standby(machine()),
+            backup_loop(machine()),
             Some(records_event(1, 0, &[(10, RecordBody::OutputBarrier), (99, RecordBody::OutputBarrier)])),
         ),
         (unprotected_primary(machine(), test_config()), None),
@@ -294,7 +294,7 @@ fn host_can_stop_machine_at_console_output() {
 
 #[test]
 fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
-    let mut replicator = standby(FakeMachine { is_native: true, ..FakeMachine::default() });
+    let mut replicator = backup_loop(FakeMachine { is_native: true, ..FakeMachine::default() });
     let mut host = FakeHost::default();
     let mut receive = |host: &mut FakeHost, lsn: u64| {
         host.sent.clear();
@@ -317,7 +317,7 @@ fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
 #[test]
 fn failure_timeout_starts_when_a_message_was_read() {
     const MS: u64 = 1_000_000;
-    let mut replicator = standby(FakeMachine::default());
+    let mut replicator = backup_loop(FakeMachine::default());
     let mut host = FakeHost { poll_delay_ns: 80 * MS, ..FakeHost::default() };
     host.events.push_back(records_event(1, 0, &[]));
     replicator.step(&mut host);

@@ -10,13 +10,13 @@
 //! `completions` handles disk results that differ from the primary's. `pollux-protocol` decides when to acknowledge and
 //! when to take over.
 
-use crate::active::Active;
 use crate::checkpoint_install::CheckpointInstall;
 use crate::completions::DiskFailures;
 use crate::disk_queue::DiskQueue;
 use crate::disks::{DiskMode, DiskModes};
 use crate::divergence::compare;
 use crate::host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause, HostIo, ReplicaEvent};
+use crate::primary_loop::PrimaryLoop;
 use crate::shutdown::ShutdownState;
 use crate::unconfirmed::UnconfirmedOutputs;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
@@ -45,7 +45,7 @@ const BATCH_BYTES: u64 = 1 << 20;
 
 /// The state of the replication loop on the backup.
 #[derive(Debug)]
-pub struct Standby<M> {
+pub struct BackupLoop<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Backup,
     pub(crate) disks: DiskModes,
@@ -107,7 +107,7 @@ enum ApplyResult {
     WaitingForDisk,
 }
 
-impl<M: Replayable> Standby<M> {
+impl<M: Replayable> BackupLoop<M> {
     /// Creates the loop for a machine in the pair's initial state.
     pub fn new(machine: M, protocol: Backup, config: ReplicaConfig) -> Self {
         Self {
@@ -189,7 +189,7 @@ impl<M: Replayable> Standby<M> {
 
     /// Runs one iteration: handles events, acknowledges records and replays one time slice.
     ///
-    /// Returns `Err` when this replica may take over. The caller must then call [`Standby::take_over`].
+    /// Returns `Err` when this replica may take over. The caller must then call [`BackupLoop::take_over`].
     pub fn step(&mut self, io: &mut impl HostIo) -> Result<NextStep, TakeoverGrant> {
         let now = io.now();
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
@@ -623,11 +623,11 @@ impl<M: Replayable> Standby<M> {
         Outcome::Halted(HaltCause::Diverged(Divergence { icount: self.machine.icount(), difference })).into()
     }
 
-    /// Turns this replica into the primary. Call this when [`Standby::step`] returns a grant.
+    /// Turns this replica into the primary. Call this when [`BackupLoop::step`] returns a grant.
     ///
     /// First queues the outputs that the old primary may not have released, because duplicates are safer than
     /// gaps. Then announces the guest's addresses and reissues every uncompleted request.
-    pub fn take_over(mut self, io: &mut impl HostIo, grant: &TakeoverGrant) -> Active<M> {
+    pub fn take_over(mut self, io: &mut impl HostIo, grant: &TakeoverGrant) -> PrimaryLoop<M> {
         let status = self.protocol.status();
         assert_eq!(status.role, Role::Unprotected, "a backup takes over only after it has won and replayed its log");
         assert_eq!(grant.generation, status.generation.next(), "a takeover enters the next generation");
@@ -646,23 +646,23 @@ impl<M: Replayable> Standby<M> {
         protocol.resume_at(self.machine.icount());
         let in_flight: BTreeSet<_> = self.in_flight.keys().copied().collect();
         let unlogged_completions = self.in_flight.into_values().flatten().collect();
-        let mut active = Active::new(self.machine, protocol, self.config, now, unlogged_completions);
-        active.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
-        let backups = alloc::vec::Vec::from_iter(active.protocol.backups());
+        let mut primary_loop = PrimaryLoop::new(self.machine, protocol, self.config, now, unlogged_completions);
+        primary_loop.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
+        let backups = alloc::vec::Vec::from_iter(primary_loop.protocol.backups());
         if backups.is_empty() {
             io.announce_addresses();
         } else {
             // A follower may have taken over again meanwhile, and must then keep the addresses.
-            active.is_announcement_due = true;
-            io.set_lease(active.protocol.lease_expiry());
+            primary_loop.is_announcement_due = true;
+            io.set_lease(primary_loop.protocol.lease_expiry());
             // The followers label their disks while this replica does.
-            active.send_messages(io);
+            primary_loop.send_messages(io);
         }
-        active.reissue(io, &in_flight);
+        primary_loop.reissue(io, &in_flight);
         io.set_backups(&backups);
         io.open_fences(grant.generation);
         io.report_event(ReplicaEvent::TookOver(grant.generation));
-        active
+        primary_loop
     }
 }
 

@@ -324,7 +324,8 @@ fn queued_input_does_not_overfill_window() {
 fn event_flood_does_not_starve_loop() {
     let keystroke = Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] };
     let mut host = FakeHost { repeated_event: Some(keystroke), ..FakeHost::default() };
-    for mut replicator in [unprotected_primary(FakeMachine::default(), test_config()), standby(FakeMachine::default())]
+    for mut replicator in
+        [unprotected_primary(FakeMachine::default(), test_config()), backup_loop(FakeMachine::default())]
     {
         assert!(!matches!(replicator.step(&mut host), NextStep::Finished(_)));
     }

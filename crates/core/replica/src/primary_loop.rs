@@ -57,7 +57,7 @@ struct IdleWait {
 
 /// The state of the replication loop on the primary.
 #[derive(Debug)]
-pub struct Active<M> {
+pub struct PrimaryLoop<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Primary,
     pacer: Pacer,
@@ -102,7 +102,7 @@ pub struct Active<M> {
     pub(crate) force_step_boundary: bool,
 }
 
-impl<M: Replayable> Active<M> {
+impl<M: Replayable> PrimaryLoop<M> {
     /// Creates the loop for a machine that has not run yet or has just been taken over. `unlogged_completions` contains
     /// disk completions from this host that are not in the log yet.
     pub fn new(
