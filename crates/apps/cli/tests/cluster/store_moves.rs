@@ -177,6 +177,8 @@ fn false_confirmation_leaves_a_fork_and_both_copies() {
     assert_eq!(wait_for_pair(&cluster, 1, "also has the store"), [0, 1]);
     counter.check(0);
     let common_count = counter.count;
+    // A backup acknowledges a write before its disk has it.
+    cluster.run_ok(0, &["volume", "verify", "@vm"]);
     // Each host runs while the other does not, as on the two sides of a partition.
     power_off(&cluster, &[1]);
     counter.check(0);
