@@ -126,6 +126,11 @@ fn compromised_replica_and_gateway_gain_nothing() {
             assert!(status.is_empty() || expected.iter().all(|line| status.contains(line)), "{status}");
         }
     }
+    // The attempts that this kernel cannot prevent were left out, so `doctor` must report that.
+    let is_complete = target.attempts(&target.gateway()).iter().all(|(_, is_prevented)| *is_prevented);
+    let doctor = target.cluster.command(0).arg("doctor").output().expect("run doctor");
+    let report = String::from_utf8_lossy(&doctor.stdout);
+    assert_eq!(report.contains("Landlock confine replicas and the gateway\n"), is_complete, "{report}");
     assert!(target.succeeds(&target.replica("db"), "claims db"));
     // `other` has a link to the same file.
     assert!(!target.succeeds(&target.replica("db"), &format!("write {}", target.path("vms/db/rootfs.tar").display())));
