@@ -11,7 +11,7 @@ use pollux_store::DirectoryStore;
 use std::path::{Component, Path};
 
 fn is_workload_file(file: &Path, host: &HostDir) -> bool {
-    let names = file.strip_prefix(host.path().join("vms")).map(|rest| rest.components().collect::<Vec<_>>());
+    let names = file.strip_prefix(host.path().join("workloads")).map(|rest| rest.components().collect::<Vec<_>>());
     names.is_ok_and(|names| names.len() == 2 && names.iter().all(|name| matches!(name, Component::Normal(_))))
 }
 

@@ -114,9 +114,9 @@ fn witness_with_a_full_disk_returns_errors() {
         let error = client.claim(&new_claim).expect_err("a claim fails on a full disk").to_string();
         assert!(error.contains("No space left"), "{error}");
     }
-    assert!(client.create("vms/castor", b"1").is_err());
+    assert!(client.create("workloads/castor", b"1").is_err());
     assert_eq!(client.latest_claim("castor").expect("read the newest claim"), Some(claim(1, "a", None)));
     std::fs::remove_file(filler_path).unwrap();
     assert_eq!(client.claim(&claim(2, "b", Some("a"))).unwrap(), Decision::Won);
-    assert!(matches!(client.create("vms/castor", b"1"), Ok(WriteOutcome::Committed(_))));
+    assert!(matches!(client.create("workloads/castor", b"1"), Ok(WriteOutcome::Committed(_))));
 }

@@ -26,7 +26,7 @@ pub struct StoreSummary {
 /// Encrypts the plain record `json` if the store has records with this key encrypted. Returns other input unchanged.
 #[must_use]
 pub fn encrypt_record(key: &str, json: &[u8]) -> Vec<u8> {
-    let encrypted = if key.starts_with("vms/") {
+    let encrypted = if key.starts_with("workloads/") {
         serde_json::from_slice::<WorkloadRecord>(json).ok().and_then(|record| record.encode(&KEY).ok())
     } else if key.starts_with(VOLUME_PREFIX) || key.starts_with(TOKEN_PREFIX) || key == webhook::KEY {
         let record = serde_json::from_slice::<serde_json::Value>(json).ok();

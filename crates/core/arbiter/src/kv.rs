@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn keys_and_value_lengths_are_validated() {
-        for good in ["a", "vms/castor", "hosts/a.b/x_1"] {
+        for good in ["a", "workloads/castor", "hosts/a.b/x_1"] {
             assert_eq!(validate_key(good), Ok(()), "{good}");
         }
         for bad in ["", "/", "a/", "/a", "a//b", "a/../b", "a b", "a~b", "a@1", &"x/".repeat(120)] {

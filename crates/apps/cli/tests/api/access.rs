@@ -226,7 +226,14 @@ fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
     }
     assert_eq!(api.text(0, "GET /v1/workloads"), "[]");
     assert!(
-        ["staging", "vms"].iter().all(|name| api.cluster.host_dir(0).join(name).read_dir().unwrap().next().is_none())
+        ["staging", "workloads"].iter().all(|name| api
+            .cluster
+            .host_dir(0)
+            .join(name)
+            .read_dir()
+            .unwrap()
+            .next()
+            .is_none())
     );
 }
 

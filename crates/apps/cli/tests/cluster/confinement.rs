@@ -49,7 +49,7 @@ impl Target {
 
     fn replica(&self, name: &str) -> Process {
         let pid = self.cluster.replica(0, name).status().expect("query the replica").pid;
-        Process { pid, log: self.path(&format!("vms/{name}/log")) }
+        Process { pid, log: self.path(&format!("workloads/{name}/log")) }
     }
 
     fn gateway(&self) -> Process {
@@ -78,8 +78,8 @@ impl Target {
         vec![
             (on_file("read", "trust/key.pem"), has_landlock),
             (on_file("read", "record.key"), has_landlock),
-            (on_file("read", "vms/other/volume0.img"), has_landlock),
-            (on_file("write", "vms/other/planted"), has_landlock),
+            (on_file("read", "workloads/other/volume0.img"), has_landlock),
+            (on_file("write", "workloads/other/planted"), has_landlock),
             (format!("read /proc/{daemon}/environ"), true),
             (on_file("chmod", "record.key"), true),
             (format!("symlink {}", link.display()), true),
@@ -133,12 +133,14 @@ fn compromised_replica_and_gateway_gain_nothing() {
     assert_eq!(report.contains("Landlock confine replicas and the gateway\n"), is_complete, "{report}");
     assert!(target.succeeds(&target.replica("db"), "claims db"));
     // `other` has a link to the same file.
-    assert!(!target.succeeds(&target.replica("db"), &format!("write {}", target.path("vms/db/rootfs.tar").display())));
+    assert!(
+        !target.succeeds(&target.replica("db"), &format!("write {}", target.path("workloads/db/rootfs.tar").display()))
+    );
 
     // A replica that has made its daemon believe in its death does not outlive its workload.
     let hidden = target.replica("db").pid;
     signal_process(hidden, Signal::STOP);
-    for name in ["vms/db/lock", "run/db.sock"] {
+    for name in ["workloads/db/lock", "run/db.sock"] {
         std::fs::remove_file(target.path(name)).expect("remove the file");
     }
     target.cluster.run_ok(0, &["rm", "--force", "db"]);

@@ -196,14 +196,14 @@ fn secrets_reach_every_replica_and_no_other_reader() {
         assert!(!String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).contains("-secret"), "{file:?}");
     }
     let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0);
-    let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
+    let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("workloads")));
     let all = workload_files.chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
     assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);
 
     // The name of a changed secret shows nothing of its digest, and the same change restores a file that was lost.
     let token = path_in(cluster.directory(), "token");
     let secrets = || {
-        let all = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
+        let all = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("workloads")));
         Vec::from_iter(all.filter(|file| file.to_string_lossy().contains("secret0.")))
     };
     std::fs::write(&token, "swordfish").unwrap();

@@ -43,7 +43,7 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
     service.check();
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     let machine = cluster.info(primary).spec.machine;
-    let directory = cluster.host_dir(primary).join("vms/vm");
+    let directory = cluster.host_dir(primary).join("workloads/vm");
     // An open file keeps its inode, so no replacement can get the same number.
     let mut files = Vec::new();
     for name in [&machine.image_files()[0], &"volume0.img".into()] {
@@ -147,7 +147,7 @@ fn failed_program_is_diagnosed_on_every_host() {
 fn leftover_files_are_neither_reused_nor_deleted() {
     let cluster = Cluster::start(2);
     let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
-    let directories = [0, 1].map(|host| cluster.host_dir(host).join("vms/vm"));
+    let directories = [0, 1].map(|host| cluster.host_dir(host).join("workloads/vm"));
     let bytes = pollux_image::rootfs::pack_directory(&dir.join("root")).expect("pack the root file system").len();
     for directory in &directories {
         std::fs::create_dir(directory).unwrap();

@@ -56,10 +56,10 @@ fn newer_workload_keeps_its_record_its_volume_and_its_port() {
         (r#""desired":"running""#, r#""desired":"new-variant""#, "a feature of a newer version"),
     ];
     for (current, newer, cause) in changes {
-        let [old, new] = rewrite(&mut store, "vms/vm", |text| text.replace(current, newer));
+        let [old, new] = rewrite(&mut store, "workloads/vm", |text| text.replace(current, newer));
         for host in 0..2 {
             eventually("the host names the cause", || {
-                assert_eq!(read(&mut store, "vms/vm").value, new.as_bytes(), "a host has replaced the record");
+                assert_eq!(read(&mut store, "workloads/vm").value, new.as_bytes(), "a host has replaced the record");
                 cluster.run(host, &["--json", "ls"]).ok().filter(|list| list.contains(cause))
             });
             assert_eq!(cluster.run_expect_err(host, &["stop", "vm"]).code, ErrorCode::Unsupported);
@@ -74,8 +74,8 @@ fn newer_workload_keeps_its_record_its_volume_and_its_port() {
         let report = read(&mut store, &format!("reports/host{}", primary + 1));
         let report: serde_json::Value = serde_json::from_slice(&report.value).expect("parse the report");
         assert!(report["replicas"].get("vm").is_some(), "the newer hosts must see the primary: {report}");
-        assert_eq!(read(&mut store, "vms/vm").value, new.as_bytes());
-        rewrite(&mut store, "vms/vm", |_| old.clone());
+        assert_eq!(read(&mut store, "workloads/vm").value, new.as_bytes());
+        rewrite(&mut store, "workloads/vm", |_| old.clone());
         assert_eq!(primary_of(&cluster, "vm"), primary);
         session.check();
     }
@@ -91,7 +91,7 @@ fn newer_workload_survives_a_failover_and_the_return_of_the_host() {
     let mut session = Session::open(backup, port);
     session.check();
     let mut store = open_store(&cluster);
-    let [old, new] = rewrite(&mut store, "vms/vm", with_next_format);
+    let [old, new] = rewrite(&mut store, "workloads/vm", with_next_format);
     wait_for_next_format(&cluster);
 
     cluster.signal(primary, Signal::KILL);
@@ -99,10 +99,10 @@ fn newer_workload_survives_a_failover_and_the_return_of_the_host() {
     cluster.restart(primary);
     wait_for_next_format(&cluster);
     Session::open(primary, port).check();
-    assert_eq!(read(&mut store, "vms/vm").value, new.as_bytes());
+    assert_eq!(read(&mut store, "workloads/vm").value, new.as_bytes());
 
     // An upgrade of the hosts would make the record readable too.
-    rewrite(&mut store, "vms/vm", |_| old.clone());
+    rewrite(&mut store, "workloads/vm", |_| old.clone());
     assert_eq!(primary_of(&cluster, "vm"), backup);
     session.check();
 }
@@ -112,7 +112,7 @@ fn host_of_a_newer_workload_is_not_removed() {
     let cluster = Cluster::start(2);
     run_service(&cluster, 0, "vm", "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    rewrite(&mut open_store(&cluster), "vms/vm", with_next_format);
+    rewrite(&mut open_store(&cluster), "workloads/vm", with_next_format);
     wait_for_next_format(&cluster);
     let error = cluster.run_expect_err(primary, &["cluster", "remove", &format!("host{}", backup + 1)]);
     assert_eq!(error.code, ErrorCode::Unsupported, "{error}");
@@ -123,14 +123,14 @@ fn request_for_a_stopped_newer_workload_leaves_its_directory_alone() {
     let cluster = Cluster::start(2);
     run_service(&cluster, 0, "vm", "--net none -v data:/data,size=16M");
     cluster.run_ok(0, &["stop", "vm"]);
-    rewrite(&mut open_store(&cluster), "vms/vm", with_next_format);
+    rewrite(&mut open_store(&cluster), "workloads/vm", with_next_format);
     wait_for_next_format(&cluster);
     let program = path_in(cluster.directory(), "service");
     let spec = path_in(cluster.directory(), "spec.toml");
     let text = cluster.run_ok(0, &["run", "--dry-run", "--name", "vm", "--net", "none", "--", &program]);
     std::fs::write(&spec, text).expect("write the specification");
     for host in cluster.hosts() {
-        let inode = || cluster.host_dir(host).join("vms/vm").metadata().expect("the directory exists").ino();
+        let inode = || cluster.host_dir(host).join("workloads/vm").metadata().expect("the directory exists").ino();
         let before = inode();
         for args in [&["apply", &spec][..], &["apply", "--dry-run", &spec], &["rollback", "vm"], &["switchover", "vm"]]
         {

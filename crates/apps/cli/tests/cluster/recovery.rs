@@ -143,7 +143,7 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let files = ["vms", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
+    let files = ["workloads", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
     // The replica is idle, and would be replaced if it were stopped too.
     let daemon = cluster.daemon_pid(primary);
     signal_process(daemon, Signal::STOP);
@@ -240,7 +240,7 @@ fn idle_copy_is_deleted_after_many_failovers_and_its_host_gets_a_new_one() {
     let [_, idle] = cluster.wait_for_primary_and_backup();
     counter.check(idle);
     cluster.run_ok(idle, &["cluster", "drain", &name(idle)]);
-    let image = cluster.host_dir(idle).join("vms/vm/volume0.img");
+    let image = cluster.host_dir(idle).join("workloads/vm/volume0.img");
     for _ in 0..8 {
         assert!(image.exists(), "a recent copy is kept");
         let [primary, _] = cluster.wait_for_primary_and_backup();
@@ -259,12 +259,12 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     counter.check(0);
-    std::fs::remove_file(cluster.host_dir(primary).join("vms/vm/volume0.img")).expect("delete the image");
+    std::fs::remove_file(cluster.host_dir(primary).join("workloads/vm/volume0.img")).expect("delete the image");
     // A change of the record makes the daemon read the directory at once.
     cluster.run_ok(0, &["apply", "--name", "vm", "--restart", "always"]);
     counter.wait_for(0, State::Degraded, "was deleted");
     cluster.run_ok(0, &["stop", "vm"]);
-    std::fs::remove_dir_all(cluster.host_dir(primary).join("vms/vm")).expect("delete the workload's directory");
+    std::fs::remove_dir_all(cluster.host_dir(primary).join("workloads/vm")).expect("delete the workload's directory");
     cluster.run_ok(0, &["start", "--no-wait", "vm"]);
     counter.wait_for(0, State::Down, "are gone");
 
@@ -280,7 +280,7 @@ fn replica_whose_directory_is_deleted_leaves_the_workload_to_the_other() {
     for deleted in 0..2 {
         let hosts = cluster.wait_for_primary_and_backup();
         let pid = cluster.status(hosts[deleted]).pid;
-        let directory = cluster.host_dir(hosts[deleted]).join("vms/vm");
+        let directory = cluster.host_dir(hosts[deleted]).join("workloads/vm");
         counter.check(0);
         // The daemon may create a file in the meantime.
         eventually("the directory is deleted", || std::fs::remove_dir_all(&directory).ok());

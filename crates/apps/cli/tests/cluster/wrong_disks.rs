@@ -26,7 +26,7 @@ fn start_with_files(cluster: &Cluster) -> Counter<'_> {
 }
 
 fn image(cluster: &Cluster, host: usize) -> PathBuf {
-    cluster.host_dir(host).join("vms/vm/volume0.img")
+    cluster.host_dir(host).join("workloads/vm/volume0.img")
 }
 
 /// Returns the offset of the intact block of `file` in the image of `host`.
@@ -96,7 +96,7 @@ fn soak_damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     power_off(&cluster, &[backup]);
     damage(&cluster, primary, "a");
     damage(&cluster, backup, "b");
-    std::fs::remove_file(cluster.host_dir(backup).join("vms/vm/volume0.img.pollux-changes")).unwrap();
+    std::fs::remove_file(cluster.host_dir(backup).join("workloads/vm/volume0.img.pollux-changes")).unwrap();
     counter.check(primary);
     cluster.restart(backup);
     assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
@@ -153,8 +153,8 @@ fn backup_whose_disk_has_lost_writes_takes_over_and_destroys_nothing() {
     }
     // Only a resync without the dirty map sends the older blocks. The workload writes nothing from here on.
     power_off(&cluster, &[primary]);
-    std::fs::remove_file(cluster.host_dir(primary).join("vms/vm/volume0.img.pollux-changes")).unwrap();
-    let log = cluster.host_dir(backup).join("vms/vm/log");
+    std::fs::remove_file(cluster.host_dir(primary).join("workloads/vm/volume0.img.pollux-changes")).unwrap();
+    let log = cluster.host_dir(backup).join("workloads/vm/log");
     eventually("the new primary has noticed it", || {
         std::fs::read_to_string(&log).ok()?.contains("lacks commits that were flushed").then_some(())
     });
@@ -205,7 +205,7 @@ fn recover_from(cluster: &Cluster, backup: usize) {
 fn restored_host_and_disk_that_has_lost_writes_roll_nothing_back() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
-    for files in [&["vms", "store.json"][..], &["vms/vm/volume0.img"]] {
+    for files in [&["workloads", "store.json"][..], &["workloads/vm/volume0.img"]] {
         let [primary, backup] = cluster.wait_for_primary_and_backup();
         counter.check(0);
         save(&cluster, primary, files);
@@ -236,7 +236,7 @@ fn older_disk_of_a_vm_rolls_nothing_back() {
     let cluster = Cluster::start(2);
     let mut client = cluster.run_workload(MachineKind::Riscv);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let files = ["vms/vm/disk0.img", "vms/vm/disk0.img.pollux-commit"];
+    let files = ["workloads/vm/disk0.img", "workloads/vm/disk0.img.pollux-commit"];
     let flushes = || pollux_storage::commit::read(&cluster.host_dir(primary).join(files[0]), Default::default());
     save(&cluster, primary, &files);
     let saved = flushes().expect("read the count");
@@ -261,7 +261,7 @@ fn clone_of_a_running_host_does_not_act() {
     let mut session = counter.session(0);
     let clone = cluster.directory().join("clone");
     std::fs::create_dir(&clone).unwrap();
-    for file in ["host.json", "record.key", "store.json", "trust", "vms"] {
+    for file in ["host.json", "record.key", "store.json", "trust", "workloads"] {
         copy_directory(&cluster, &format!("{}/{file}", name(0)), &format!("clone/{file}"));
     }
     let dir = pollux_daemon::HostDir(clone.clone());

@@ -87,7 +87,10 @@ fn gateway_keeps_the_connections_of_a_workload_whose_record_is_lost() {
     }
     let mut store = DirectoryStore::open(&cluster.directory().join("store")).expect("open the store");
     eventually("the record is deleted", || {
-        let outcome = store.get("vms/vm").and_then(|old| store.compare_and_swap("vms/vm", old.as_ref(), None)).ok()?;
+        let outcome = store
+            .get("workloads/vm")
+            .and_then(|old| store.compare_and_swap("workloads/vm", old.as_ref(), None))
+            .ok()?;
         matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)).then_some(())
     });
     eventually("the idle host has missed it", || cluster.client(idle).daemon().list().ok().filter(Vec::is_empty));
@@ -105,18 +108,18 @@ fn forged_and_replayed_records_command_nothing() {
     let mut store = DirectoryStore::open(&cluster.directory().join("store")).expect("open the store");
     let mut read = |key| store.get(key).expect("read the record").expect("the record exists").value;
     cluster.run_ok(0, &["stop", "vm"]);
-    let stopped = read("vms/vm");
+    let stopped = read("workloads/vm");
     cluster.run_ok(0, &["start", "vm"]);
-    let running = String::from_utf8(read("vms/vm")).expect("the record is text");
+    let running = String::from_utf8(read("workloads/vm")).expect("the record is text");
     let deleted = running.replace(r#""desired":"running""#, r#""desired":"deleted""#);
     let host = String::from_utf8(read("hosts/host2")).expect("the record is text");
     let removed = host.replace(r#""is_removed":false"#, r#""is_removed":true"#);
     assert!(deleted != running && removed != host);
     let mut session = counter.session(0);
     let attacks = [
-        ("vms/vm", Some(deleted.as_bytes())),
-        ("vms/vm", Some(&stopped)),
-        ("vms/vm", None),
+        ("workloads/vm", Some(deleted.as_bytes())),
+        ("workloads/vm", Some(&stopped)),
+        ("workloads/vm", None),
         ("hosts/host2", Some(removed.as_bytes())),
         ("network", Some(b"{}")),
     ];
@@ -135,10 +138,13 @@ fn forged_and_replayed_records_command_nothing() {
 
     cluster.run_ok(0, &["stop", "vm"]);
     eventually("the attacker has deleted the record", || {
-        let outcome = store.get("vms/vm").and_then(|old| store.compare_and_swap("vms/vm", old.as_ref(), None)).ok()?;
+        let outcome = store
+            .get("workloads/vm")
+            .and_then(|old| store.compare_and_swap("workloads/vm", old.as_ref(), None))
+            .ok()?;
         matches!(outcome, pollux_arbiter::kv::WriteOutcome::Committed(_)).then_some(())
     });
-    eventually("a host has written it back", || store.get("vms/vm").ok()?);
+    eventually("a host has written it back", || store.get("workloads/vm").ok()?);
     cluster.run_ok(0, &["start", "vm"]);
     counter.check(0);
 }

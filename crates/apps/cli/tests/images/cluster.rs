@@ -61,7 +61,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
     run(third, "switchover vm");
     assert_eq!(session.request("add").as_deref(), Some("2"));
     for host in [backup, third] {
-        let log = ["log", "log.1"].map(|file| cluster.host_dir(host).join("vms/vm").join(file));
+        let log = ["log", "log.1"].map(|file| cluster.host_dir(host).join("workloads/vm").join(file));
         let log: String = log.iter().filter_map(|path| std::fs::read_to_string(path).ok()).collect();
         assert!(log.contains("using this host's copy of the root file system"), "{log}");
     }
@@ -78,7 +78,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
     // A second workload shares the image on the disk.
     let [primary, _] = cluster.wait_for_primary_and_backup();
     run(primary, "run -d --name other --no-protect --no-healthcheck vm:2");
-    let root = cluster.host_dir(primary).join("vms/other/rootfs.tar");
+    let root = cluster.host_dir(primary).join("workloads/other/rootfs.tar");
     eventually("the image is shared", || root.metadata().ok().filter(|found| found.nlink() == 3));
 }
 
@@ -89,12 +89,12 @@ fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
     import_service(&user, "1");
     assert!(user.run_with(cluster.command(0), "run -d vm:1").status.success());
     let [_, backup] = cluster.wait_for_primary_and_backup();
-    let path = cluster.host_dir(backup).join("vms/vm/rootfs.tar");
+    let path = cluster.host_dir(backup).join("workloads/vm/rootfs.tar");
     eventually("the host has fetched the image", || make_writable(&path).ok());
     let root = std::fs::File::options().write(true).open(&path).expect("open the image");
     std::os::unix::fs::FileExt::write_all_at(&root, b"damage", 2 << 20).expect("damage the image");
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(backup, Signal::KILL));
-    let log = std::fs::read_to_string(cluster.host_dir(backup).join("vms/vm/log.1")).expect("read the log");
+    let log = std::fs::read_to_string(cluster.host_dir(backup).join("workloads/vm/log.1")).expect("read the log");
     assert!(log.contains("differs from the primary's"), "{log}");
 }
 
@@ -106,7 +106,7 @@ fn start_replaces_a_damaged_image_with_that_of_another_host() {
     user.run_on(&cluster, 0, "run -d vm:1");
     let [primary, _] = cluster.wait_for_primary_and_backup();
     user.run_on(&cluster, 0, "stop vm");
-    let path = cluster.host_dir(primary).join("vms/vm/rootfs.tar");
+    let path = cluster.host_dir(primary).join("workloads/vm/rootfs.tar");
     let intact = std::fs::read(&path).expect("read the image");
     damage_silently(&path, 2 << 20);
     user.run_on(&cluster, 0, "start vm");

@@ -152,7 +152,7 @@ fn copies_of_a_volume_are_repaired_and_reused_by_the_next_workload() {
     run("run -d --name second -v data:/data shell");
     assert_eq!(run("exec second cat /data/copy"), "from the image");
     for (host, image) in images.iter().enumerate() {
-        let attached = cluster.host_dir(host).join("vms/second/volume0.img").metadata().expect("find the image");
+        let attached = cluster.host_dir(host).join("workloads/second/volume0.img").metadata().expect("find the image");
         assert_eq!(attached.ino(), image.metadata().expect("read the inode").ino(), "host {host} has got a new image");
     }
 }

@@ -337,7 +337,7 @@ fn verify(s: &mut TestWorkload<'_>) {
 fn snapshot(s: &mut TestWorkload<'_>) {
     let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
     s.cluster.run_ok(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("the value is a path")]);
-    let original = s.cluster.host_dir(s.hosts[0]).join("vms/vm/disk0.img");
+    let original = s.cluster.host_dir(s.hosts[0]).join("workloads/vm/disk0.img");
     let [copy, original] =
         [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("access the disk image"));
     assert!(copy == original && copy.iter().any(|byte| *byte != 0));
@@ -510,7 +510,7 @@ fn roll_back(s: &mut TestWorkload<'_>) {
 
 pub fn remove(s: &mut TestWorkload<'_>) {
     s.json("rm --force --volumes --yes vm");
-    assert!((0..3).all(|host| !s.cluster.host_dir(host).join("vms/vm").exists()));
+    assert!((0..3).all(|host| !s.cluster.host_dir(host).join("workloads/vm").exists()));
 }
 
 pub fn table() -> String {

@@ -314,7 +314,7 @@ fn user(s: &mut TestWorkload<'_>) {
 }
 
 fn trace(s: &mut TestWorkload<'_>) {
-    let log = s.cluster.host_dir(s.hosts[0]).join("vms/vm/log");
+    let log = s.cluster.host_dir(s.hosts[0]).join("workloads/vm/log");
     let count = || std::fs::read_to_string(&log).expect("read the replica's log").matches("fdatasync").count();
     let before = count();
     s.service.check();

@@ -6,14 +6,14 @@
 //!                where that store is, if it has moved
 //!  store/        the built-in store
 //!  record.key    the key with which specifications are encrypted in the store
-//!  state.key     the key that authenticates the daemon's records in vms/, where a replica can write
+//!  state.key     the key that authenticates the daemon's records in workloads/, where a replica can write
 //!  store.json    what this host has last written to the store
 //!  probe         the block that the disk probe overwrites
 //!  api.json      where and how the HTTP API is served on TCP
 //!  audit.log     the requests that would change something
 //!  denied.log    those of them that a token with the role `read` has sent
 //!  trust/        the host's key and its known peers
-//!  vms/NAME/     a workload's files and log, and the lock that its replica holds
+//!  workloads/NAME/  a workload's files and log, and the lock that its replica holds
 //!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
 //!  network/      the gateway's plan, sockets and log
 //!  run/          the sockets of the replicas, and those at which connections are passed on
@@ -197,7 +197,7 @@ impl HostDir {
             let cause = format!("{} is longer than {MAX_PATH_BYTES} bytes", self.0.display());
             return Err(io::Error::new(io::ErrorKind::InvalidFilename, cause));
         }
-        let directories = [paths::host_run_dir(&self.0), self.0.join("vms")];
+        let directories = [paths::host_run_dir(&self.0), self.0.join("workloads")];
         directories.iter().try_for_each(|path| DirBuilder::new().recursive(true).mode(0o700).create(path))
     }
 
@@ -309,7 +309,7 @@ impl HostDir {
     /// The directory of a workload's files.
     #[must_use]
     pub fn workload_dir(&self, name: &str) -> PathBuf {
-        self.0.join("vms").join(name)
+        self.0.join("workloads").join(name)
     }
 
     /// Creates a temporary directory for the files of a new workload. The daemon's next start removes leftovers.
@@ -320,7 +320,7 @@ impl HostDir {
 
     /// The workloads that have a directory on this host.
     pub(crate) fn list_workloads(&self) -> io::Result<Vec<WorkloadName>> {
-        let entries = std::fs::read_dir(self.0.join("vms"))?;
+        let entries = std::fs::read_dir(self.0.join("workloads"))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(WorkloadName).collect())
     }

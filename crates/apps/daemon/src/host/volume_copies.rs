@@ -4,7 +4,7 @@
 //!  volumes/NAME@ID/volume.json     the host's own copy of the record
 //!  volumes/NAME@ID/volume.img      the image, while no workload has it
 //!  volumes/NAME@ID/incoming.img    an image that has just arrived
-//!  vms/WORKLOAD/volumeN.img        the image, while that workload has it
+//!  workloads/WORKLOAD/volumeN.img        the image, while that workload has it
 //! ```
 //!
 //! Invariant: an image moves with one rename, overwrites no other, and has its label before and afterwards.

@@ -442,7 +442,7 @@ impl<S: Store> Daemon<S> {
                     // The directory of a new workload exists before its record.
                     let is_kept =
                         is_reported && local.has_seen_record && saved.state.requested.desired != DesiredState::Deleted;
-                    records::remove_if_forged(&mut self.store, &format!("vms/{name}"))? || is_running || is_kept
+                    records::remove_if_forged(&mut self.store, &format!("workloads/{name}"))? || is_running || is_kept
                 }
             };
             // A listing may be stale.

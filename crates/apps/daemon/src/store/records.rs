@@ -1,4 +1,4 @@
-//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME`, `vms/NAME` and `volumes/NAME`. A workload's record
+//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME`, `workloads/NAME` and `volumes/NAME`. A workload's record
 //! is encrypted, except for its state. All records are authenticated ([`super::authenticated`]).
 //!
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
@@ -453,7 +453,7 @@ impl ClusterRecords {
     /// Reads the store, and decodes the entries that have changed.
     pub(crate) fn refresh(&mut self, store: &mut impl Store, key: &RecordKey) -> Result<(), Error> {
         // A report must not be older than the record that was derived from it.
-        refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| StoredWorkload::decode(entry, key))?;
+        refresh(store, "workloads/", &mut self.workloads, WorkloadName, |entry| StoredWorkload::decode(entry, key))?;
         // A volume's record changes before that of the workload which loses it.
         refresh(store, VOLUME_PREFIX, &mut self.volumes, |name| name, |entry| decode_volume(entry, key))?;
         refresh(store, "reports/", &mut self.reports, HostName, decode)?;
@@ -569,7 +569,7 @@ pub(crate) fn get_known(store: &mut impl Store, key: &RecordKey, workload: &str)
 
 /// Reads the record of one workload. Fails with `NotFound` if there is no valid one.
 pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<StoredWorkload, Error> {
-    let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
+    let entry = store.get(&format!("workloads/{}", name(workload)?)).map_err(store_unavailable)?;
     entry.and_then(|entry| ok_or_warn(&entry, StoredWorkload::decode(&entry, key))).ok_or_else(|| not_found(workload))
 }
 
@@ -627,7 +627,7 @@ pub(crate) fn decode_encrypted<T: DeserializeOwned>(entry: &Entry, key: &RecordK
 
 /// Creates a workload's record. Returns false if the name is taken.
 pub(crate) fn create_workload(store: &mut impl Store, key: &RecordKey, record: &WorkloadRecord) -> Result<bool, Error> {
-    let outcome = store.create(&format!("vms/{}", record.state.name), &record.encode(key)?);
+    let outcome = store.create(&format!("workloads/{}", record.state.name), &record.encode(key)?);
     Ok(matches!(outcome.map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
@@ -637,7 +637,7 @@ pub(crate) fn create_or_replace_removed(
     key: &RecordKey,
     record: &WorkloadRecord,
 ) -> Result<bool, Error> {
-    let entry = store.get(&format!("vms/{}", record.state.name)).map_err(store_unavailable)?;
+    let entry = store.get(&format!("workloads/{}", record.state.name)).map_err(store_unavailable)?;
     if let Some(entry) = entry
         && let Ok(StoredWorkload::Known(old)) = StoredWorkload::decode(&entry, key)
         && old.state.requested.desired == DesiredState::Deleted
@@ -656,7 +656,7 @@ pub(crate) fn modify_workload<O>(
     mut modify: impl FnMut(&mut WorkloadRecord) -> Result<O, Error>,
 ) -> Result<O, Error> {
     let decode = |entry: &Entry| StoredWorkload::decode(entry, key);
-    let changed = modify_record(store, &format!("vms/{}", name(workload)?), decode, |stored| {
+    let changed = modify_record(store, &format!("workloads/{}", name(workload)?), decode, |stored| {
         let mut record = stored.require_known("change")?.clone();
         record.state.requested.changed_ms = now_ms().max(record.state.requested.changed_ms.saturating_add(1));
         let outcome = modify(&mut record)?;
@@ -720,7 +720,7 @@ mod tests {
         let mut fields = serde_json::to_value(WorkloadRecord::default()).unwrap();
         fields["spec"]["new-key"] = true.into();
         let encrypted = key.encrypt("a", encode(&fields).unwrap()).unwrap();
-        assert!(create(&mut store, "vms/a", &StoredRecord { state, encrypted }).unwrap());
+        assert!(create(&mut store, "workloads/a", &StoredRecord { state, encrypted }).unwrap());
         assert!(matches!(get(&mut store, &key, "a"), Ok(StoredWorkload::Newer { format: EXTENDED_FORMAT, .. })));
         assert_eq!(get_known(&mut store, &key, "a").unwrap_err().code, ErrorCode::Unsupported);
         let error = modify_workload(&mut store, &key, "a", |_| Ok(())).unwrap_err();
@@ -751,7 +751,7 @@ mod tests {
                 spec,
                 ..WorkloadRecord::default()
             };
-            store.create(&format!("vms/{key}"), &record.encode(&RecordKey([0; 32])).unwrap()).unwrap();
+            store.create(&format!("workloads/{key}"), &record.encode(&RecordKey([0; 32])).unwrap()).unwrap();
             assert!(
                 create(&mut store, &format!("hosts/{key}"), &Host { name: HostName(name.into()), ..Host::default() })
                     .unwrap()

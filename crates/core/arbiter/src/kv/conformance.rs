@@ -45,15 +45,15 @@ fn list_keys(client: &mut impl KvStore<Error: Debug>, prefix: &str) -> Vec<Strin
 
 fn stale_write_conflicts<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
-    assert_eq!(a.get("vms/castor").expect("read the entry"), None, "the store starts empty");
-    assert_committed(a.create("vms/castor", b"1"));
-    assert_conflict(b.create("vms/castor", b"2"));
-    let first = read(&mut b, "vms/castor");
-    assert_eq!((first.key.as_str(), &first.value[..]), ("vms/castor", &b"1"[..]));
+    assert_eq!(a.get("workloads/castor").expect("read the entry"), None, "the store starts empty");
+    assert_committed(a.create("workloads/castor", b"1"));
+    assert_conflict(b.create("workloads/castor", b"2"));
+    let first = read(&mut b, "workloads/castor");
+    assert_eq!((first.key.as_str(), &first.value[..]), ("workloads/castor", &b"1"[..]));
     let Ok(WriteOutcome::Committed(revision)) = a.replace(&first, b"3") else { panic!("expected a committed write") };
     assert_conflict(b.replace(&first, b"4"));
     assert_conflict(b.remove(&first));
-    let second = read(&mut b, "vms/castor");
+    let second = read(&mut b, "workloads/castor");
     assert_eq!((&second.value[..], second.revision), (&b"3"[..], revision));
     assert_ne!(first.revision, second.revision);
     // A store restored from an old copy may reuse a revision for a different value.
@@ -63,20 +63,20 @@ fn stale_write_conflicts<P: KvTestStore>(store: &mut P) {
     assert_conflict(a.replace(&second, b"7"));
     for n in 0..20_u8 {
         let client = if n % 2 == 0 { &mut a } else { &mut b };
-        let entry = read(client, "vms/castor");
+        let entry = read(client, "workloads/castor");
         assert_committed(client.replace(&entry, &[n]));
-        assert_eq!(read(&mut a, "vms/castor").value, [n]);
+        assert_eq!(read(&mut a, "workloads/castor").value, [n]);
     }
 }
 
 fn list_filters_by_prefix<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
     assert_eq!(list_keys(&mut a, ""), [""; 0]);
-    for key in ["vms/b", "vms/a", "vms.old/a", "hosts/a", "vms/a/events/7"] {
+    for key in ["workloads/b", "workloads/a", "workloads.old/a", "hosts/a", "workloads/a/events/7"] {
         assert_committed(a.create(key, key.as_bytes()));
     }
-    assert_eq!(list_keys(&mut b, "vms/"), ["vms/a", "vms/a/events/7", "vms/b"]);
-    assert_eq!(list_keys(&mut b, "vms/a/"), ["vms/a/events/7"]);
+    assert_eq!(list_keys(&mut b, "workloads/"), ["workloads/a", "workloads/a/events/7", "workloads/b"]);
+    assert_eq!(list_keys(&mut b, "workloads/a/"), ["workloads/a/events/7"]);
     assert_eq!(list_keys(&mut b, "vmt"), [""; 0]);
     let (all, _) = b.list("").expect("list the entries");
     assert_eq!(all.len(), 5);
@@ -103,19 +103,22 @@ fn removed_entry_can_be_recreated<P: KvTestStore>(store: &mut P) {
 
 fn wait_returns_on_change_or_timeout<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
-    assert_committed(a.create("vms/a", b"1"));
-    let (_, first_revision) = b.list("vms/").expect("list the entries");
-    assert_eq!(b.wait("vms/", first_revision, Duration::from_millis(20)).expect("wait for a change"), first_revision);
-    assert_committed(a.create("vms/b", b"2"));
+    assert_committed(a.create("workloads/a", b"1"));
+    let (_, first_revision) = b.list("workloads/").expect("list the entries");
+    assert_eq!(
+        b.wait("workloads/", first_revision, Duration::from_millis(20)).expect("wait for a change"),
+        first_revision
+    );
+    assert_committed(a.create("workloads/b", b"2"));
     // An earlier change must end the wait immediately. A store that misses it hangs here.
-    let second_revision = b.wait("vms/", first_revision, Duration::from_secs(3600)).expect("wait for a change");
+    let second_revision = b.wait("workloads/", first_revision, Duration::from_secs(3600)).expect("wait for a change");
     assert_ne!(second_revision, first_revision);
-    let (entries, _) = b.list("vms/").expect("list the entries");
+    let (entries, _) = b.list("workloads/").expect("list the entries");
     assert_eq!(entries.len(), 2);
     assert_committed(a.remove(&entries[0]));
-    let third_revision = b.wait("vms/", second_revision, Duration::from_secs(3600)).expect("wait for a change");
+    let third_revision = b.wait("workloads/", second_revision, Duration::from_secs(3600)).expect("wait for a change");
     assert_ne!(third_revision, second_revision);
-    assert_eq!(b.list("vms/").expect("list the entries").0, entries[1..]);
+    assert_eq!(b.list("workloads/").expect("list the entries").0, entries[1..]);
 }
 
 fn invalid_entry_is_rejected<P: KvTestStore>(store: &mut P) {

@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn version_round_trips_and_detects_corruption() {
         for value in [None, Some(b"".to_vec()), Some(b"two\nlines".to_vec())] {
-            let version = EntryVersion { key: "vms/a".into(), revision: Revision(7), writer: [0xa5; 8], value };
+            let version = EntryVersion { key: "workloads/a".into(), revision: Revision(7), writer: [0xa5; 8], value };
             let bytes = version.encode();
             assert_eq!(EntryVersion::decode(&bytes), Ok(version));
             for index in 0..bytes.len() {

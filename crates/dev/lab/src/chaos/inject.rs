@@ -185,7 +185,7 @@ impl Chaos<'_> {
             }
             Fault::SlowLink => self.links[host].set_bandwidth(None)?,
             Fault::LostDisk => {
-                for entry in std::fs::read_dir(testbed.host_dir(host).join("vms"))? {
+                for entry in std::fs::read_dir(testbed.host_dir(host).join("workloads"))? {
                     std::fs::remove_dir_all(entry?.path())?;
                 }
             }

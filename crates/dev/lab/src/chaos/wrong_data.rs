@@ -23,7 +23,7 @@ impl Chaos<'_> {
     }
 
     fn workload_dir(&self, target: &Target, host: usize) -> PathBuf {
-        self.deployment.testbed.host_dir(host).join("vms").join(self.name(target))
+        self.deployment.testbed.host_dir(host).join("workloads").join(self.name(target))
     }
 
     /// Damages a block of the oldest file in the volume on `host`, or its superblocks. Waits until that is repaired.

@@ -122,9 +122,9 @@ fn newer_files_are_refused_by_their_version() {
     };
     write("vm.generation-1", "pollux-claim 9\n");
     check(store.record_claim(&claim("a", 1)).expect_err("the claim is newer"));
-    write("vms~a@1", "pollux-entry 9\n");
-    check(store.get("vms/a").expect_err("the entry is newer"));
-    check(store.create("vms/a", b"1").expect_err("the entry is not replaced"));
+    write("workloads~a@1", "pollux-entry 9\n");
+    check(store.get("workloads/a").expect_err("the entry is newer"));
+    check(store.create("workloads/a", b"1").expect_err("the entry is not replaced"));
     write(ID_FILE_NAME, "pollux-arbiter 9\n");
     check(DirectoryStore::init(directory.path()).expect_err("the store is newer"));
 }

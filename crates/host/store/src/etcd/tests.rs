@@ -185,7 +185,7 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
     let url = etcd.url("pollux");
     let mut store = init_and_open(&url);
     assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
-    let old = store.create("vms/castor", b"1").expect("create the entry");
+    let old = store.create("workloads/castor", b"1").expect("create the entry");
     assert!(matches!(old, WriteOutcome::Committed(_)));
     etcd.kill(0);
     let copy = directory.path().join("copy");
@@ -197,9 +197,9 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
     };
     restart(&mut etcd);
     assert_eq!(store.claim(&claim(2, "b", Some("a"))).expect("claim the generation"), Decision::Won);
-    let entry = kv::KvStore::get(&mut store, "vms/castor").expect("read the entry").expect("the entry exists");
+    let entry = kv::KvStore::get(&mut store, "workloads/castor").expect("read the entry").expect("the entry exists");
     assert!(matches!(store.replace(&entry, b"2"), Ok(WriteOutcome::Committed(_))));
-    let newer = kv::KvStore::get(&mut store, "vms/castor").expect("read the entry").expect("the entry exists");
+    let newer = kv::KvStore::get(&mut store, "workloads/castor").expect("read the entry").expect("the entry exists");
     let (_, last_revision) = store.list("").expect("list the entries");
     etcd.kill(0);
     std::fs::remove_dir_all(etcd.data_directory(0)).expect("remove the directory");

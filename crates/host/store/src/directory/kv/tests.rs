@@ -148,10 +148,10 @@ fn sweep_removes_old_tombstones() {
 fn damaged_files_do_not_hide_other_entries() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let mut store = init_and_open(directory.path());
-    std::fs::write(directory.path().join("vms~a@1"), b"garbage").expect("write the test file");
-    let error = store.get("vms/a").expect_err("reading a damaged entry must fail").to_string();
-    assert!(error.contains("vms~a@1"), "{error}");
-    store.create("vms/b", b"1").expect("create the entry");
-    let (others, _) = store.list("vms/").expect("list the entries");
-    assert_eq!(others.iter().map(|entry| &*entry.key).collect::<Vec<_>>(), ["vms/b"]);
+    std::fs::write(directory.path().join("workloads~a@1"), b"garbage").expect("write the test file");
+    let error = store.get("workloads/a").expect_err("reading a damaged entry must fail").to_string();
+    assert!(error.contains("workloads~a@1"), "{error}");
+    store.create("workloads/b", b"1").expect("create the entry");
+    let (others, _) = store.list("workloads/").expect("list the entries");
+    assert_eq!(others.iter().map(|entry| &*entry.key).collect::<Vec<_>>(), ["workloads/b"]);
 }
