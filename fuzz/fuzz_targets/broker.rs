@@ -8,5 +8,5 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|bytes: &[u8]| {
     let directory = pollux_fuzz::temp_dir("broker");
     let _ = std::fs::remove_dir_all(&directory);
-    pollux_vmm::broker::fuzz::check_request(&directory, bytes);
+    pollux_replica::broker::fuzz::check_request(&directory, bytes);
 });

@@ -6,7 +6,7 @@
 #![no_main]
 
 // With this name, `download` finds the replacement of its session below.
-extern crate self as pollux_vmm;
+extern crate self as pollux_replica;
 
 #[path = "../../crates/apps/cli/src/commands/copy/download.rs"]
 mod download;

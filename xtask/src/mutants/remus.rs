@@ -23,7 +23,7 @@ pub(super) const JOIN_SIM: Checker = Checker {
 
 const PRIMARY: &str = "crates/core/protocol/src/primary/remus.rs";
 const BACKUP: &str = "crates/core/protocol/src/backup/checkpoints.rs";
-const BUILDER: &str = "crates/core/replica/src/checkpoints.rs";
+const BUILDER: &str = "crates/core/replication/src/checkpoints.rs";
 
 pub(super) const MUTANTS: [Mutant; 3] = [
     Mutant {

@@ -1,18 +1,18 @@
 //! The mutants of the `epoch` strategy (the rules P0 to P8 of Bressoud and Schneider) and of replay-ahead between
-//! checkpoints. The tests of `pollux-replica` check them, because most of them change the strategy's
+//! checkpoints. The tests of `pollux-replication` check them, because most of them change the strategy's
 //! behaviour without any effect that a client could see.
 
 use super::table::{Checker, Mutant};
 
 pub(super) const CHECKERS: [Checker; 1] = [Checker {
-    name: "replica",
-    build: &["test", "-p", "pollux-replica", "--test", "all", "--no-run"],
-    run: &["test", "-p", "pollux-replica", "--test", "all"],
+    name: "replication",
+    build: &["test", "-p", "pollux-replication", "--test", "all", "--no-run"],
+    run: &["test", "-p", "pollux-replication", "--test", "all"],
     violation_status: 101,
 }];
 
 const EPOCH: &str = "crates/core/protocol/src/strategy/epoch.rs";
-const BACKUP_LOOP: &str = "crates/core/replica/src/backup_loop.rs";
+const BACKUP_LOOP: &str = "crates/core/replication/src/backup_loop.rs";
 
 pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
@@ -67,7 +67,7 @@ pub(super) const MUTANTS: [Mutant; 8] = [
     Mutant {
         name: "replay-ahead-repeats-disk-writes",
         rule: "a backup that has replayed ahead does not repeat the checkpoint's disk requests that it has already made",
-        file: "crates/core/replica/src/checkpoint_install.rs",
+        file: "crates/core/replication/src/checkpoint_install.rs",
         old: ".map_or(0, |last| last + 1)",
         new: ".map_or(0, |_| 0)",
     },

@@ -1,11 +1,11 @@
 //! The mutants of the bound on replay and of the exchange of roles. The model has neither disks nor that exchange, so the
-//! simulator and the tests of `pollux-replica` check them.
+//! simulator and the tests of `pollux-replication` check them.
 
 use super::table::{HANDOVER, Mutant};
 
 const REPLAY_BOUND: &str = "crates/core/protocol/src/replay_bound.rs";
-const REPLICA_HANDOVER: &str = "crates/core/replica/src/handover.rs";
-const REPLICA_EXCHANGE: &str = "crates/core/replica/src/exchange.rs";
+const REPLICA_HANDOVER: &str = "crates/core/replication/src/handover.rs";
+const REPLICA_EXCHANGE: &str = "crates/core/replication/src/exchange.rs";
 
 /// Mutants that the simulator detects.
 pub(super) const MUTANTS: [Mutant; 4] = [

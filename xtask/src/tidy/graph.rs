@@ -180,17 +180,19 @@ mod tests {
 
     #[test]
     fn undocumented_edge_is_found() {
-        assert!(!problems("pollux-replica", "pollux-machine", None).contains("must not"));
-        assert!(problems("pollux-machine", "pollux-replica", None).contains("must not depend on replica"));
-        assert!(!problems("pollux-machine", "pollux-replica", Some("dev")).contains("must not"));
+        assert!(!problems("pollux-replication", "pollux-machine", None).contains("must not"));
+        assert!(problems("pollux-machine", "pollux-replication", None).contains("must not depend on replication"));
+        assert!(!problems("pollux-machine", "pollux-replication", Some("dev")).contains("must not"));
         assert!(!problems("pollux-tests", "pollux-host", None).contains("host"));
         assert!(problems("pollux-novelty", "pollux-machine", None).contains("novelty is not in the graph"));
     }
 
     #[test]
     fn stale_edge_or_crate_is_found() {
-        assert!(problems("pollux-replica", "pollux-machine", Some("dev")).contains("replica -> machine is listed"));
-        assert!(problems("pollux-replica", "pollux-machine", None).contains("there is no crate machine"));
+        assert!(
+            problems("pollux-replication", "pollux-machine", Some("dev")).contains("replication -> machine is listed")
+        );
+        assert!(problems("pollux-replication", "pollux-machine", None).contains("there is no crate machine"));
     }
 
     #[test]

@@ -4,8 +4,8 @@
 use super::{Problems, tree::Tree};
 
 /// The list of the types that have hints.
-const LIST: &str = "crates/host/vmm/src/hints.rs";
-/// The CLI's output of errors. It also looks up the types of the crates that `vmm` does not use.
+const LIST: &str = "crates/host/replica/src/hints.rs";
+/// The CLI's output of errors. It also looks up the types of the crates that `replica` does not use.
 const PRINTER: &str = "crates/apps/cli/src/errors.rs";
 /// These print their text directly, or check such output.
 const EXEMPT: [&str; 4] =

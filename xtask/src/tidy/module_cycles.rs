@@ -1,4 +1,4 @@
-//! Rule: the modules of `vmm` and of `daemon` have no import cycle.
+//! Rule: the modules of `replica` and of `daemon` have no import cycle.
 //!
 //! At each level of the module tree, the imports between siblings must be acyclic. An import by a submodule counts for
 //! all its ancestors. Tests may import anything.
@@ -7,7 +7,7 @@ use super::graph::{Edges, find_cycle};
 use super::{Problems, Source};
 use syn::visit::Visit;
 
-const CRATES: [&str; 2] = ["crates/host/vmm/src/", "crates/apps/daemon/src/"];
+const CRATES: [&str; 2] = ["crates/host/replica/src/", "crates/apps/daemon/src/"];
 
 /// The names of a module and its ancestors, from the crate's root on.
 type ModulePath = Vec<String>;

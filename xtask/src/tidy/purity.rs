@@ -12,7 +12,7 @@ pub(crate) const PURE: &[&str] = &[
     "core/virtio",
     "core/protocol",
     "core/arbiter",
-    "core/replica",
+    "core/replication",
     "vm/isa",
     "vm/riscv",
     "vm/codegen",

@@ -64,7 +64,7 @@ pub(super) const SCHEMAS: [Schema; 7] = [
             "crates/apps/daemon/src/http/listener.rs",
             "crates/apps/daemon/src/reconcile/",
             "crates/host/storage/src/",
-            "crates/host/vmm/src/",
+            "crates/host/replica/src/",
         ]),
     },
     Schema {

@@ -8,7 +8,7 @@ use proc_macro2::TokenTree;
 const ALLOWED: [&str; 9] = [
     "crates/base/sandbox/src/sys.rs",
     "crates/host/io/src/sys/",
-    "crates/host/vmm/src/sys/",
+    "crates/host/replica/src/sys/",
     "crates/vm/jit/src/memory.rs",
     "crates/vm/jit/src/enter.rs",
     "crates/native/native/src/sandbox/sys/",

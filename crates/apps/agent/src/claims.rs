@@ -11,11 +11,11 @@ use anyhow::{Context, Result, bail, ensure};
 use pollux_api::{ChunkReader, ChunkWriter, Error, ErrorCode, Response, enable_keepalive, wire};
 use pollux_daemon::RecordKey;
 use pollux_kubernetes::pod::{CLAIMS_DIR, TEMP_DIR, TRANSFER_PORT};
+use pollux_replica::{ErrorExt, error_line};
 use pollux_storage::volume::{pack_file_system, unpack_file_system};
 use pollux_trust::{
     Accepted, DerivedKey, HANDSHAKE_TIMEOUT, HandshakeLimit, Peer, PendingPeer, Role, Service, Stream, Trust,
 };
-use pollux_vmm::{ErrorExt, error_line};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Write};

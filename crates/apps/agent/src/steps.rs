@@ -6,7 +6,7 @@ use crate::{Pod, set, template, transfer};
 use anyhow::{Context, Result, ensure};
 use pollux_api::archive::Archive;
 use pollux_api::{Error, ErrorCode};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use std::sync::atomic::Ordering;
 
 /// The error says why the step has failed, and what to do.

@@ -3,13 +3,13 @@
 use crate::colour::{self, Stream};
 use clap::error::ContextKind;
 use pollux_api::{Error, ErrorCode};
-use pollux_vmm::{ErrorExt, hint_of};
+use pollux_replica::{ErrorExt, hint_of};
 
 /// Converts the error of a command. If the message states only a cause, it is prefixed with `cannot {action}`.
 pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
     let mut result = flatten(error.as_ref());
     if result.code == ErrorCode::Failed {
-        result.code = error.chain().find_map(pollux_vmm::error_code).unwrap_or(ErrorCode::Failed);
+        result.code = error.chain().find_map(pollux_replica::error_code).unwrap_or(ErrorCode::Failed);
     }
     if !result.message.starts_with("cannot ") {
         result.message = format!("cannot {action}: {}", result.message);
@@ -18,7 +18,7 @@ pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
     result
 }
 
-/// Extends [`ErrorExt::from_chain`] to the crates on which `pollux-vmm` does not depend.
+/// Extends [`ErrorExt::from_chain`] to the crates on which `pollux-replica` does not depend.
 pub fn flatten(error: &(dyn std::error::Error + 'static)) -> Error {
     let mut result = Error::from_chain(error);
     let mut chain = std::iter::successors(Some(error), |error| error.source());

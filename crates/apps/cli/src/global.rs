@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::{Client, DaemonClient, Error, ErrorCode, Remote, WorkloadClient, paths};
 use pollux_daemon::{Config, HostDir};
-use pollux_vmm::history::snapshot::SnapshotOptions;
+use pollux_replica::history::snapshot::SnapshotOptions;
 use serde::Serialize;
 use std::fmt::Display;
 use std::net::SocketAddr;

@@ -220,7 +220,7 @@ impl Packer<'_> {
         self.file_count += 1;
         let directory = match &mut self.directory {
             Some(directory) => directory,
-            none => none.insert(pollux_vmm::machine::private_directory()?),
+            none => none.insert(pollux_replica::machine::private_directory()?),
         };
         Ok(std::path::absolute(directory.path().join(self.file_count.to_string()))?)
     }

@@ -41,7 +41,7 @@ use commands::{
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
-use pollux_vmm::exit;
+use pollux_replica::exit;
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -293,8 +293,8 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
             commands::image::installer::exit_with_parent();
             return run::run(*args, global);
         }
-        Command::HistoryWriter => Ok(pollux_vmm::history::run_writer_process()?),
-        Command::Broker { .. } => pollux_vmm::broker::run_broker(),
+        Command::HistoryWriter => Ok(pollux_replica::history::run_writer_process()?),
+        Command::Broker { .. } => pollux_replica::broker::run_broker(),
         Command::Detector => pollux_diagnose::run_detector(),
         Command::Replica { file, sha256, cgroup } => {
             return serve::replica::run(&file, sha256.as_deref(), cgroup.as_deref());

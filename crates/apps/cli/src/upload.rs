@@ -10,7 +10,7 @@ use pollux_api::allowlist::{Allowlist, AllowlistFile, entries_of};
 use pollux_api::archive::Archive;
 use pollux_api::spec::{HostFiles, Machine};
 use pollux_api::{Applied, DaemonClient, Error, ErrorCode, Spec};
-use pollux_vmm::PackedFiles;
+use pollux_replica::PackedFiles;
 
 /// Returns the archive of `files`, into which `spec` was packed.
 fn archive_of(spec: &Spec, files: &PackedFiles) -> Result<Archive> {
@@ -47,7 +47,7 @@ pub fn create(daemon: &DaemonClient, spec: &Spec, packing: Packing<'_>) -> Resul
     let mut spec = spec.clone();
     let volumes = &daemon.volumes(false)?;
     let _archives = host_files::pack(&mut spec, Packing { volumes, ..packing })?;
-    let files = pollux_vmm::pack_files(&spec)?;
+    let files = pollux_replica::pack_files(&spec)?;
     daemon.create(&archive_of(&spec, &files)?)?;
     save_allowlist(daemon, &spec.name, &entries_of(&spec, &this_machine()));
     Ok(())
@@ -90,7 +90,7 @@ fn send_update(daemon: &DaemonClient, old: &Spec, new: Spec, packing: Packing<'_
     let _archives = host_files::pack(&mut new, Packing { volumes, is_update: true, ..packing })?;
     let used = entries_of(&new, &this_machine());
     cluster_spec::unmask(&mut new);
-    let files = pollux_vmm::pack_files(&new)?;
+    let files = pollux_replica::pack_files(&new)?;
     Ok((daemon.apply(&archive_of(&new, &files)?, packing.is_dry_run)?, used))
 }
 

@@ -2,8 +2,8 @@
 
 use crate::common::*;
 use pollux_api::spec::SpecFile;
-use pollux_vmm::history::snapshot::SPEC_FILE;
-use pollux_vmm::machine::snapshot_file::MACHINE_FILE;
+use pollux_replica::history::snapshot::SPEC_FILE;
+use pollux_replica::machine::snapshot_file::MACHINE_FILE;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -159,7 +159,7 @@ fn restore_reaches_an_instant_after_the_snapshot() {
         strings(&["--history-dir", &history, "--history-interval", "1s", "--boot-time", &BOOT_TIME.to_string()]);
     let mut pair = Pair::start(&PairOptions { primary_flags, ..PairOptions::default() });
     let mut client = pair.client();
-    let recordings = || pollux_vmm::history::recordings(temp.path(), "vm");
+    let recordings = || pollux_replica::history::recordings(temp.path(), "vm");
     let mut run_load_until = |count: usize| {
         eventually("new recordings start", || {
             client.run_load(ms(100)).expect("responses are consistent");

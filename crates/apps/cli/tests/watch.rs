@@ -4,7 +4,7 @@
 use crate::common::guest::*;
 use crate::common::*;
 use pollux_api::spec::{Strategy, StrategyKind};
-use pollux_vmm::inspect::InspectClient;
+use pollux_replica::inspect::InspectClient;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -75,7 +75,7 @@ fn soak_watch_survives_failovers_and_replay_confirms_its_finding() {
 fn check_replay_of_finding(dir_path: &Path, saved: &Path) {
     let report: serde_json::Value =
         serde_json::from_slice(&std::fs::read(saved.join("finding.json")).unwrap()).expect("parse the JSON");
-    let newest = saved.join(pollux_vmm::history::recordings(saved, "vm").pop().expect("find a recording"));
+    let newest = saved.join(pollux_replica::history::recordings(saved, "vm").pop().expect("find a recording"));
     let args = ["observe", &newest.display().to_string(), "--at", &report["finding"]["icount"].to_string(), "check"];
     eventually("a replay confirms the finding", || pollux(dir_path, &args).1.contains(PANIC).then_some(()));
 }

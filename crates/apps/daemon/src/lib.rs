@@ -10,7 +10,7 @@
 //! Invariant: a running workload survives the exit of its daemon. A new daemon finds the replicas again by their locks
 //! and sockets.
 //!
-//! `pollux-cluster` decides what to do next, `pollux-vmm` runs a replica, and `pollux-store` keeps the records.
+//! `pollux-cluster` decides what to do next, `pollux-replica` runs a replica, and `pollux-store` keeps the records.
 //!
 //! Each module imports only modules that follow it in this list:
 //!
@@ -54,8 +54,8 @@ use host::{cleanup, images, members};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::Arbiter;
 use pollux_cluster::{Host, HostName};
+use pollux_replica::ErrorExt;
 use pollux_store::ClusterStore;
-use pollux_vmm::ErrorExt;
 use reconcile::heartbeats::Heartbeats;
 use reconcile::report::Written;
 use reconcile::watch;

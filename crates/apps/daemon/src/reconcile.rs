@@ -40,7 +40,7 @@ use pollux_cluster::{
     ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, Reconciler, ReplicaState,
     StoreAge, WorkloadName,
 };
-use pollux_vmm::error_line;
+use pollux_replica::error_line;
 use report::Written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -27,8 +27,8 @@ use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
 use pollux_api::{ByteSize, Client, Error, ErrorCode, Interval, Side, WorkloadClient};
 use pollux_replay::Timeline;
-use pollux_vmm::history::recording::{self, RecordingReader};
-use pollux_vmm::history::snapshot::SnapshotOptions;
+use pollux_replica::history::recording::{self, RecordingReader};
+use pollux_replica::history::snapshot::SnapshotOptions;
 use std::path::{Path, PathBuf};
 
 const DEFAULT_MEMORY: ByteSize = ByteSize(2 << 30);

@@ -8,11 +8,11 @@ use pollux_native::NativeMachine;
 use pollux_observer::Kernel;
 use pollux_observer::detect::{Finding, Thresholds, check_view};
 use pollux_observer::unwind::MappedFiles;
+use pollux_replica::inspect::InspectClient;
 use pollux_view::{
     ByteBuf, File, GuestView, LogRecord, MAX_READ_BYTES, Mapping, Mount, Process, Query, QueryError, Socket, System,
     Thread, ThreadState,
 };
-use pollux_vmm::inspect::InspectClient;
 use serde::de::DeserializeOwned;
 use std::cell::RefCell;
 

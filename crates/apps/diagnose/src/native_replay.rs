@@ -6,11 +6,11 @@
 use anyhow::{Context, Result, anyhow, ensure};
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_native::{DebugStops, NativeMachine, RunningThread, Stepped};
-use pollux_replica::Divergence;
-use pollux_replica::replay::{Replay, ReplayProgress};
+use pollux_replica::history::recording::{self, RESTORE_CONTEXT, RecordingReader};
+use pollux_replica::machine::snapshot_file::load_machine;
+use pollux_replication::Divergence;
+use pollux_replication::replay::{Replay, ReplayProgress};
 use pollux_types::{Icount, Record};
-use pollux_vmm::history::recording::{self, RESTORE_CONTEXT, RecordingReader};
-use pollux_vmm::machine::snapshot_file::load_machine;
 use std::io::Read;
 use std::path::PathBuf;
 

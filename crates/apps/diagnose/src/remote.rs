@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use pollux_api::Error;
 use pollux_observer::{MemoryView, Registers};
+use pollux_replica::inspect::{GATHER_BYTES, InspectClient, MAX_GATHER_ADDRESSES, MAX_READ_BYTES};
 use pollux_types::Icount;
-use pollux_vmm::inspect::{GATHER_BYTES, InspectClient, MAX_GATHER_ADDRESSES, MAX_READ_BYTES};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -15,10 +15,10 @@ use clap::Args;
 use pollux_api::allowlist::{Allowlist, AllowlistFile, Entry};
 use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
 use pollux_observer::detect::STALE_VIEW;
+use pollux_replica::control::termination::Cancellation;
+use pollux_replica::history::snapshot::{self, SnapshotOptions};
+use pollux_replica::inspect::InspectClient;
 use pollux_view::{FINDING_NAMES, is_finding_name};
-use pollux_vmm::control::termination::Cancellation;
-use pollux_vmm::history::snapshot::{self, SnapshotOptions};
-use pollux_vmm::inspect::InspectClient;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -411,7 +411,7 @@ fn run_action(
 
 /// Links or copies the current and the previous recording to `to`, so that pruning does not remove them.
 fn preserve_recordings(history: &Path, workload: &str, to: &Path, json: &str) -> Result<()> {
-    let names = pollux_vmm::history::recordings(history, workload);
+    let names = pollux_replica::history::recordings(history, workload);
     ensure!(!names.is_empty(), "there is no recording in {} yet", history.display());
     std::fs::create_dir(to)?;
     for name in names.iter().rev().take(2) {

@@ -11,7 +11,7 @@ use pollux_registry::RemoteImage;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The largest root file system that a replica opens: `MAX_BOOT_FILE_BYTES` of `pollux-vmm`.
+/// The largest root file system that a replica opens: `MAX_BOOT_FILE_BYTES` of `pollux-replica`.
 const MAX_ROOT_BYTES: u64 = 4 << 30;
 /// A registry knows only the compressed size of an image. Its files commonly take up to this many times as much.
 const COMPRESSION_RATIO: u64 = 3;

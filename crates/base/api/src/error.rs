@@ -114,7 +114,7 @@ impl Error {
     /// Flattens `error` and its causes into one message. The code comes from the first [`Error`] in the chain, or else
     /// from an I/O error.
     ///
-    /// This crate does not know the types that have hints. `pollux_vmm::ErrorExt::from_chain` also finds the hint.
+    /// This crate does not know the types that have hints. `pollux_replica::ErrorExt::from_chain` also finds the hint.
     pub fn without_hint(error: &(dyn std::error::Error + 'static)) -> Self {
         let mut message = String::new();
         for cause in error_chain(error) {

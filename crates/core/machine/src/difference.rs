@@ -1,6 +1,6 @@
 //! Describes the first difference between two machines, or between a recording and its replay.
 //!
-//! The `divergence` module of `pollux-replica` finds the difference by comparing state digests (hashes of the CPUs,
+//! The `divergence` module of `pollux-replication` finds the difference by comparing state digests (hashes of the CPUs,
 //! devices and memory).
 
 use alloc::string::String;

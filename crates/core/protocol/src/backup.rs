@@ -21,7 +21,7 @@
 //!
 //! See `joining` for the initial sync with a running primary, `retention` for following it into a new generation,
 //! `exchange` for a planned handover, `claim`
-//! for arbiter requests and `failure_detector` for timeouts. `pollux-replica` applies the records.
+//! for arbiter requests and `failure_detector` for timeouts. `pollux-replication` applies the records.
 
 mod checkpoints;
 mod exchange;

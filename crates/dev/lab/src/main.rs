@@ -98,7 +98,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("pollux-lab: {}", pollux_vmm::error_line(error.as_ref()));
+            eprintln!("pollux-lab: {}", pollux_replica::error_line(error.as_ref()));
             ExitCode::FAILURE
         }
     }

@@ -1,6 +1,6 @@
 //! A monotonic host clock with its own origin, drift and forward jumps.
 
-use pollux_replica::HostTime;
+use pollux_replication::HostTime;
 
 const MILLION: i128 = 1_000_000;
 

@@ -16,7 +16,7 @@ use crate::random::Rng;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_machine::CowSnapshot;
 use pollux_protocol::{Backup, Primary};
-use pollux_replica::{BackupLoop, DiskMode, Event, Pacing, PrimaryLoop, ReplicaConfig, Replicator};
+use pollux_replication::{BackupLoop, DiskMode, Event, Pacing, PrimaryLoop, ReplicaConfig, Replicator};
 use pollux_types::{Generation, Lsn};
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -5,8 +5,8 @@
 //! lease (the time during which the backup cannot have taken over) has expired.
 
 use crate::fault::DiskFault;
-use pollux_replica::fence::{Fence, FenceStatus};
-use pollux_replica::{DiskCompletion, HostTime};
+use pollux_replication::fence::{Fence, FenceStatus};
+use pollux_replication::{DiskCompletion, HostTime};
 use pollux_types::{DiskOp, DiskRequest, DiskStatus};
 use std::collections::VecDeque;
 use std::ops::Range;

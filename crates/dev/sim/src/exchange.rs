@@ -4,7 +4,7 @@
 use crate::fault::{Direction, HostId, host_of, peer_of};
 use crate::links::Connection;
 use crate::simulation::{SimEvent, Simulation};
-use pollux_replica::{Event, PeerId, Replicator};
+use pollux_replication::{Event, PeerId, Replicator};
 use pollux_types::LinkToken;
 use std::num::NonZeroU64;
 
@@ -77,7 +77,7 @@ impl Simulation {
         None
     }
 
-    /// Implements [`pollux_replica::HostIo::adopt_link`].
+    /// Implements [`pollux_replication::HostIo::adopt_link`].
     pub(crate) fn adopt_spare_link(&mut self, host: HostId, token: LinkToken) -> Option<PeerId> {
         let host = &mut self.hosts[host];
         let index = host.spare_links.iter().position(|link| link.token == token)?;

@@ -3,7 +3,7 @@
 //! [`crate::plan`] chooses the faults for a seed, and [`crate::inject`] applies them. The arbiter is the store's
 //! primary-election interface, and a claim is a replica's request to it to become primary.
 
-use pollux_replica::PeerId;
+use pollux_replication::PeerId;
 use std::fmt;
 
 /// Index of a host. The plan assigns the initial roles.

@@ -13,7 +13,7 @@ use crate::pairing::{Listener, PrimarySession};
 use crate::random::Rng;
 use crate::store::ProcessId;
 use pollux_protocol::Role;
-use pollux_replica::{Event, Replicator};
+use pollux_replication::{Event, Replicator};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

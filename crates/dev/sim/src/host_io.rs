@@ -13,8 +13,8 @@ use crate::pairing::ArbiterRequest;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
 use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message, Successor};
-use pollux_replica::fence::Fence;
-use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent};
+use pollux_replication::fence::Fence;
+use pollux_replication::{Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_types::{
     CheckpointPart, Digest, DiskRequest, Generation, Icount, LinkToken, Output, PrimaryIdentity, Record,
 };

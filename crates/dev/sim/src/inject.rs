@@ -11,7 +11,7 @@ use crate::plan::MS;
 use crate::simulation::{SimEvent, Simulation};
 use crate::store::VM_NAME;
 use pollux_codec::message::{Greet, WireMessage};
-use pollux_replica::{Event, HandoverCause, Replicator};
+use pollux_replication::{Event, HandoverCause, Replicator};
 
 /// An idle process crashes after this delay even if it has not used up its remaining side effects.
 const MAX_CRASH_DELAY_NS: u64 = 30_000_000;

@@ -10,7 +10,7 @@ use crate::link::Pipe;
 use crate::random::Rng;
 use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
-use pollux_replica::Event;
+use pollux_replication::Event;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 

@@ -13,7 +13,7 @@ use crate::image::Image;
 use crate::pairing::{Listener, PrimarySession};
 use crate::plan::{MS, Pair};
 use crate::simulation::{SimEvent, Simulation};
-use pollux_replica::Event;
+use pollux_replication::Event;
 
 const RECONCILE_INTERVAL_NS: u64 = 20 * MS;
 /// Time allowed for the transfer to a joining backup. Catching up may take the same time again.

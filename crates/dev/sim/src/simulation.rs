@@ -35,7 +35,7 @@ use crate::store::{ProcessId, SimStore};
 use crate::timeline::Timeline;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
 use pollux_protocol::{BackupPace, ClaimResult, Role};
-use pollux_replica::{DiskCompletion, Event, NextStep, Outcome, Replicator};
+use pollux_replication::{DiskCompletion, Event, NextStep, Outcome, Replicator};
 use pollux_types::Generation;
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //! The clock keeps running while the host is suspended. A replica therefore notices the gap after a resume, and checks
 //! with the shared store that it is still the primary before it releases any output.
 
-use pollux_replica::HostTime;
+use pollux_replication::HostTime;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Converts `at` to milliseconds since the Unix epoch, using the current setting of the host's wall clock.

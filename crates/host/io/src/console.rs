@@ -8,7 +8,7 @@ use crate::console_clients::ConsoleClients;
 use crate::events::EventSender;
 use crate::outfile::{self, Content};
 use crate::queue::{ItemKind, OutputQueue};
-use pollux_replica::Event;
+use pollux_replication::Event;
 use pollux_types::ConsoleId;
 use rustix::termios::{OptionalActions, OutputModes, Termios, tcgetattr, tcsetattr};
 use std::fs::File;

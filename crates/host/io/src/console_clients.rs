@@ -5,7 +5,7 @@
 use crate::events::EventSender;
 use crate::queue::{ItemKind, OutputQueue};
 use pollux_fs::socket;
-use pollux_replica::Event;
+use pollux_replication::Event;
 use pollux_types::ConsoleId;
 use pollux_view::{OutputLog, OutputStream};
 use rustix::event::{PollFd, PollFlags, poll};

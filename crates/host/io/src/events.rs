@@ -5,7 +5,7 @@
 //! - Other events (I/O completions, election results, operator requests) are never dropped. The loop's own requests
 //!   bound their number.
 
-use pollux_replica::{Event, HandoverCause};
+use pollux_replication::{Event, HandoverCause};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -81,7 +81,7 @@ impl EventSender {
     /// Queues a disk completion without waking the loop, because another event follows soon.
     ///
     /// Fails with `InboxClosed` if the receiver has been dropped.
-    pub fn send_deferred(&self, completion: pollux_replica::DiskCompletion) -> Result<(), InboxClosed> {
+    pub fn send_deferred(&self, completion: pollux_replication::DiskCompletion) -> Result<(), InboxClosed> {
         self.events.send(Event::DiskDone(completion)).map_err(|_| InboxClosed)
     }
 

@@ -1,12 +1,12 @@
 //! Output fencing: blocks writes to shared disks and networks while the other replica may have become primary.
 //!
-//! This is the state machine of `pollux_replica::fence` behind a mutex, driven by the host's clock. Writes are allowed
+//! This is the state machine of `pollux_replication::fence` behind a mutex, driven by the host's clock. Writes are allowed
 //! only during a lease, the period in which the peer cannot have taken over yet. Writer threads call
 //! [`Fence::wait_until_open`] before each operation, and the replication loop calls [`Fence::is_open`].
 
 use crate::clock;
-use pollux_replica::HostTime;
-use pollux_replica::fence::{self, FenceStatus};
+use pollux_replication::HostTime;
+use pollux_replication::fence::{self, FenceStatus};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

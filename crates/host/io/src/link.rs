@@ -4,7 +4,7 @@
 //! the protocol limits the unacknowledged log. The log is sent in short frames, so heartbeats can overtake it.
 //!
 //! After the handshake, the replication loop reads the link without blocking (`polled`). Corruption, end of file and I/O
-//! errors all produce a single [`pollux_replica::Event::LinkLost`].
+//! errors all produce a single [`pollux_replication::Event::LinkLost`].
 
 pub mod memory;
 mod polled;

@@ -28,7 +28,7 @@ use crate::queue::MAX_QUEUED_BYTES;
 use announcer::{Announcer, Reaction};
 use device_control::Operation;
 use pollux_gateway::{EgressRule, FrameFilter, MacRegistration, SharedAddresses, StaticLease, Subnet, Translation};
-use pollux_replica::Event;
+use pollux_replication::Event;
 use pollux_types::{Frames, Hint, SlotId};
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr};

@@ -9,7 +9,7 @@ use crate::link::{LinkReader, PolledLink};
 use crate::net::{NetPort, Nic};
 use crate::spin::Spinner;
 use pollux_codec::message::WireMessage;
-use pollux_replica::{Event, PeerId};
+use pollux_replication::{Event, PeerId};
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use smallvec::SmallVec;

@@ -1,7 +1,7 @@
 //! Rate limiting for log messages that a guest can trigger at will.
 
 use crate::clock;
-use pollux_replica::HostTime;
+use pollux_replication::HostTime;
 use std::time::Duration;
 
 const MAX_LINES_PER_WINDOW: u32 = 10;

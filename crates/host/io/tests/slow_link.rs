@@ -4,7 +4,7 @@
 use pollux_io::link::{self, LinkSender};
 use pollux_io::poller::{Poller, Received};
 use pollux_protocol::{Backup, HostTime, Message, Primary, ProtocolConfig, Role};
-use pollux_replica::{Event, PeerId};
+use pollux_replication::{Event, PeerId};
 use pollux_types::{DiskStatus, Generation, Icount, Input, Lsn, RecordBody, VirtTime};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};

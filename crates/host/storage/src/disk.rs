@@ -23,7 +23,7 @@ use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::fence::Fence;
 use pollux_io::rate::RateLimiter;
-use pollux_replica::{DiskCompletion, Event, HostTime};
+use pollux_replication::{DiskCompletion, Event, HostTime};
 use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, RequestId, SlotId};
 use std::io;
 use std::sync::Arc;

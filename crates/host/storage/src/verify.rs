@@ -16,7 +16,7 @@ use crate::volume::VolumeError;
 use pollux_api::DiskReport;
 use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::events::EventSender;
-use pollux_replica::{Event, PeerId};
+use pollux_replication::{Event, PeerId};
 use pollux_types::{DiskRange, Hint, SlotId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

@@ -3,7 +3,7 @@
 //!
 //! Invariant: only data that the task sends through its virtio port leaves the copy, and only if the task returns.
 //!
-//! `pollux-vmm` creates the copy and enforces the time limit. The guest's library is in `guests/orbit`.
+//! `pollux-replica` creates the copy and enforces the time limit. The guest's library is in `guests/orbit`.
 
 use crate::isolated::{BaseDisks, IsolatedVm, RunResult, STEP_NS};
 use alloc::vec::Vec;

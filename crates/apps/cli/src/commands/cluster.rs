@@ -18,8 +18,8 @@ use network::NetworkArgs;
 use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job, StoreMoveRequest};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
+use pollux_replica::ErrorExt;
 use pollux_trust::{Invitation, Policy, Role, Token};
-use pollux_vmm::ErrorExt;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_api::{Error, ErrorCode, WorkloadInfo};
 use pollux_libos::file_transfer::EntryKind;
-use pollux_vmm::file_session::FileSession;
+use pollux_replica::file_session::FileSession;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;

@@ -95,7 +95,7 @@ pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
 }
 
 fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
-    let report = pollux_vmm::machine::check::check(&args.load(Target::Undecided)?)?;
+    let report = pollux_replica::machine::check::check(&args.load(Target::Undecided)?)?;
     let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
     lines.retain(|_| !report.files.is_empty());
     for (note, files) in &report.notes {
@@ -117,7 +117,7 @@ fn cancel_on_signals() -> Result<()> {
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for _ in signals.forever() {
             if pollux_image::is_interrupted() {
-                std::process::exit(i32::from(pollux_vmm::exit::FAILED));
+                std::process::exit(i32::from(pollux_replica::exit::FAILED));
             }
             pollux_image::interrupt();
         }

@@ -9,9 +9,9 @@ use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{Error, ErrorCode, LabelId, Spec, paths};
+use pollux_replica::exit::ReplicaExit;
+use pollux_replica::{HostSettings, StartAs};
 use pollux_trust::Policy;
-use pollux_vmm::exit::ReplicaExit;
-use pollux_vmm::{HostSettings, StartAs};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 

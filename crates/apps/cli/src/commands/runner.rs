@@ -9,8 +9,8 @@ use pollux_api::{Error, ErrorCode, ReplicaRequest, Response, RunnerUpgrade};
 use pollux_io::files::{read_chunks, read_file};
 use pollux_native::RunnerExtractor;
 use pollux_native::runner::{MAX_RUNNER_BYTES, Runner, RunnerStore};
-use pollux_vmm::history::recording::{self, RecordingReader};
-use pollux_vmm::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
+use pollux_replica::history::recording::{self, RecordingReader};
+use pollux_replica::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use serde::Serialize;
 // `pollux_embed::runner!` links it.
 use pollux_runner as _;

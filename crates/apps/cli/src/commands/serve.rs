@@ -107,7 +107,7 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
         ServeCommand::Claims { writable } => pollux_agent::serve_claims(writable),
         ServeCommand::CheckBoot { file, disk_bytes } => {
             let spec: pollux_api::Spec = serde_json::from_slice(&std::fs::read(file)?)?;
-            let result = pollux_vmm::machine::factory(&spec).boot(&spec, &disk_bytes, None).map(drop);
+            let result = pollux_replica::machine::factory(&spec).boot(&spec, &disk_bytes, None).map(drop);
             let result = result.map_err(|error| crate::errors::from_command(&error, "start the workload"));
             Ok(serde_json::to_writer(std::io::stdout(), &result)?)
         }

@@ -6,11 +6,11 @@ use anyhow::{Context, Result};
 use clap::Subcommand;
 use pollux_api::spec::Engine;
 use pollux_api::{ByteSize, WorkloadClient};
-use pollux_vmm::control::termination::Cancellation;
-use pollux_vmm::history::restore::cluster::ClusterHistory;
-use pollux_vmm::history::restore::spans::{self, Span};
-use pollux_vmm::history::restore::{self, RestoreOptions, Restored};
-use pollux_vmm::history::snapshot::{self, SnapshotOptions};
+use pollux_replica::control::termination::Cancellation;
+use pollux_replica::history::restore::cluster::ClusterHistory;
+use pollux_replica::history::restore::spans::{self, Span};
+use pollux_replica::history::restore::{self, RestoreOptions, Restored};
+use pollux_replica::history::snapshot::{self, SnapshotOptions};
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 

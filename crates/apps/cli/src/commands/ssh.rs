@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ErrorCode};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -97,7 +97,7 @@ fn run(mut command: Command, program: &str) -> Result<u8> {
     let status = command.status().map_err(|error| {
         Error::from_chain(&error).context(format!("cannot run {program}")).hint("install openssh-client")
     })?;
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
+    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_replica::exit::FAILED))
 }
 
 fn is_native(name: &str, global: &GlobalArgs) -> bool {

@@ -17,11 +17,11 @@ use pollux_api::{
     StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
 };
 use pollux_io::outfile::{self, Content};
+use pollux_replica::ErrorExt;
+use pollux_replica::control::termination::Cancellation;
+use pollux_replica::history::restore::cluster::{receive_download, temporary_directory};
+use pollux_replica::history::snapshot;
 use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
-use pollux_vmm::ErrorExt;
-use pollux_vmm::control::termination::Cancellation;
-use pollux_vmm::history::restore::cluster::{receive_download, temporary_directory};
-use pollux_vmm::history::snapshot;
 use serde_json::json;
 use std::ffi::OsStr;
 use std::io::{self, BufReader, BufWriter, IsTerminal};

@@ -125,7 +125,7 @@ pub fn for_each_name(
     for name in names {
         if let Err(error) = action(name) {
             eprintln!("{}", errors::render(&errors::from_command(&error, &format!("{verb} {name}")), global.json));
-            status = pollux_vmm::exit::FAILED;
+            status = pollux_replica::exit::FAILED;
         }
     }
     Ok(status)

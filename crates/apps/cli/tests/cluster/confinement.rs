@@ -1,4 +1,4 @@
-//! An attacker who runs code in a replica or in the gateway. `pollux_vmm::confinement::intruder` plays that part.
+//! An attacker who runs code in a replica or in the gateway. `pollux_replica::confinement::intruder` plays that part.
 
 use super::gateway::run_service;
 use crate::common::cluster::{Cluster, copy_programs, host_network, signal_process};

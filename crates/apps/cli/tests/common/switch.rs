@@ -28,7 +28,7 @@ impl Switch {
     }
 
     pub fn start_with(dir: &Path, ports: &[Port], configure: impl FnOnce(&mut Config)) -> Self {
-        let mut config = pollux_vmm::publish::switch_config(socket(dir), ports);
+        let mut config = pollux_replica::publish::switch_config(socket(dir), ports);
         configure(&mut config);
         let switch = pollux_gateway::Switch::bind(config).expect("bind the switch");
         let published = switch.bound().forwards.clone();

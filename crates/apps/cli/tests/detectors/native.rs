@@ -111,7 +111,7 @@ fn every_action_has_its_effect() {
     let dir = temp.path();
     let flags = [flags, strings(&["--history-dir", &path_in(dir, "history")])].concat();
     let mut primary = HostConfig::default().start_unprotected_primary(dir, "vm", &flags);
-    eventually("there is a recording", || pollux_vmm::history::recordings(&dir.join("history"), "vm").pop());
+    eventually("there is a recording", || pollux_replica::history::recordings(&dir.join("history"), "vm").pop());
     let server = std::net::TcpListener::bind("127.0.0.1:0").expect("bind the webhook");
     let address = server.local_addr().unwrap();
     let path = dir.display();
@@ -139,8 +139,9 @@ fn every_action_has_its_effect() {
     let [record, snapshot] = ["record", "snapshot"]
         .map(|name| std::fs::read_dir(dir.join(name)).unwrap().flatten().next().expect(name).path());
     let finding = &serde_json::from_str::<Value>(&json).expect("parse the JSON")["finding"];
-    let recording = record.join(pollux_vmm::history::recordings(&record, "vm").pop().expect("a recording was kept"));
+    let recording =
+        record.join(pollux_replica::history::recordings(&record, "vm").pop().expect("a recording was kept"));
     let replayed = observe(dir, &recording.display().to_string(), &["check", "--at", &finding["icount"].to_string()]);
-    let saved = observe(dir, &path_in(&snapshot, pollux_vmm::machine::snapshot_file::MACHINE_FILE), &["check"]);
+    let saved = observe(dir, &path_in(&snapshot, pollux_replica::machine::snapshot_file::MACHINE_FILE), &["check"]);
     assert_eq!([&replayed[0]["evidence"], &saved[0]["evidence"]], [&finding["evidence"]; 2]);
 }

@@ -38,7 +38,8 @@ fn faults_are_found_and_harmless_loads_are_not() {
     );
     vm.process.expect_exit(0);
     let saved = std::fs::read_dir(dir.join("kept")).unwrap().flatten().next().expect("a snapshot was saved").path();
-    let found = run_ok(dir, &["observe", &path_in(&saved, pollux_vmm::machine::snapshot_file::MACHINE_FILE), "check"]);
+    let found =
+        run_ok(dir, &["observe", &path_in(&saved, pollux_replica::machine::snapshot_file::MACHINE_FILE), "check"]);
     assert!(found.contains("/home/root/shell is set-user-ID root"), "{found}");
 }
 

@@ -360,7 +360,7 @@ fn scheduled_snapshot(s: &mut TestWorkload<'_>) {
     let directory = s.dir.join("history").join(host_name(s.hosts[0]));
     eventually("the primary has a snapshot that its history continues", || {
         s.service.check();
-        pollux_vmm::history::restore::spans::list(std::slice::from_ref(&directory), None).ok()?.pop()?.until_icount
+        pollux_replica::history::restore::spans::list(std::slice::from_ref(&directory), None).ok()?.pop()?.until_icount
     });
     let span = eventually("the history continues the newest snapshot", || {
         s.service.check();

@@ -3,7 +3,7 @@
 use crate::host::config::Config;
 use pollux_cluster::{HostReport, SUPPORTED_VERSIONS};
 use pollux_native::runner::RunnerStore;
-use pollux_vmm::MemoryCapacity;
+use pollux_replica::MemoryCapacity;
 
 /// The memory that is not offered to workloads by default, in percent.
 const MEMORY_RESERVED_PERCENT: u64 = 10;
@@ -20,7 +20,7 @@ pub(crate) fn host_facts(config: &Config) -> HostReport {
         cpu: pollux_native::host_cpu_features(),
         gateway: config.network.gateway.map(|gateway| gateway.ip),
         publish_address: config.network.publish_address,
-        has_kvm: pollux_vmm::machine::check_kvm().is_ok(),
+        has_kvm: pollux_replica::machine::check_kvm().is_ok(),
         ..HostReport::default()
     }
 }

@@ -1,13 +1,13 @@
 //! Keeps the histories on the host's own file system out of the space that it has promised.
 //!
-//! A replica limits the history that it writes ([`pollux_vmm::history::space`]). This thread tells it how much is promised,
+//! A replica limits the history that it writes ([`pollux_replica::history::space`]). This thread tells it how much is promised,
 //! and removes the oldest data of any history, with or without a replica, if that is not enough.
 //!
 //! Invariant: neither the reconciler nor this thread waits for another file system.
 
 use crate::host::config::HostDir;
 use crate::host::space::{HostSpace, LocalHistories};
-use pollux_vmm::history::space::{FreeSpace, list_parts, make_room, total_bytes};
+use pollux_replica::history::space::{FreeSpace, list_parts, make_room, total_bytes};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;

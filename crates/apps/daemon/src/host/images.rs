@@ -11,7 +11,7 @@
 use crate::host::config::{HostDir, Space};
 use crate::host::space::HostSpace;
 use crate::store::records::WorkloadRecord;
-use pollux_vmm::error_line;
+use pollux_replica::error_line;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

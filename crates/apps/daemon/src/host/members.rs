@@ -6,8 +6,8 @@ use crate::store::records::{self, Store};
 use pollux_api::{Error, Membership, Request, Response};
 use pollux_arbiter::Location;
 use pollux_cluster::{Host, HostName};
+use pollux_replica::ErrorExt;
 use pollux_trust::{Peer, PublicKey, Role, Trust, TrustError};
-use pollux_vmm::ErrorExt;
 use std::io::{self, BufReader};
 use std::time::{Duration, Instant};
 

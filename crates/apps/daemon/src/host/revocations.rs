@@ -11,7 +11,7 @@ use crate::store::records::{self, ClusterRecords, Store, TOKEN_PREFIX, TokenId, 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pollux_api::{Error, TokenInfo, TokenRole};
-use pollux_vmm::{ErrorExt, error_line};
+use pollux_replica::{ErrorExt, error_line};
 use std::io;
 
 const FILE: &str = "revoked-tokens.json";

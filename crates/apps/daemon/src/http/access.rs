@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use pollux_api::{Error, ErrorCode};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use std::time::Duration;
 
 /// How long a client may take to send a JSON body.

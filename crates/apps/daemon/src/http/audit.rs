@@ -10,7 +10,7 @@ use crate::store::records;
 use axum::extract::Request;
 use axum::response::Response;
 use pollux_api::Error;
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Write};

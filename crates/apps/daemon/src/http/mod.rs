@@ -28,8 +28,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use pollux_api::{Error, ErrorCode, Job, MAX_JSON_BYTES};
+use pollux_replica::ErrorExt;
 use pollux_store::ClusterStore;
-use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// What the request handlers share.

@@ -20,7 +20,7 @@ use pollux_api::{
     Error, ErrorCode, ReplicaRequest, ReplicaStatus, Response, SESSION_PROTOCOL, Side, StorageRequest,
     UnsupportedSyscall,
 };
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use serde::Deserialize;
 use std::net::Shutdown;
 use std::num::NonZeroUsize;

@@ -12,11 +12,11 @@ use pollux_api::shared_port::{self, SharedListener};
 use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, Response, wire};
 use pollux_fs::FileVersion;
 use pollux_gateway::{Control, Remote, StopHandle, Switch};
+use pollux_replica::broker::Broker;
+use pollux_replica::confinement::{self, GatewayFiles};
+use pollux_replica::egress::AddressSource;
+use pollux_replica::{ErrorExt, error_line};
 use pollux_trust::{Accepted, ConnectError, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
-use pollux_vmm::broker::Broker;
-use pollux_vmm::confinement::{self, GatewayFiles};
-use pollux_vmm::egress::AddressSource;
-use pollux_vmm::{ErrorExt, error_line};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -88,7 +88,7 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
     switch.addresses =
         AddressSource { host_dir: dir.path().into(), lists_interfaces: true, ports: Vec::new() }.watch()?;
     switch.max_ports = MAX_PORTS;
-    pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
+    pollux_replica::publish::fit_to_descriptor_limit(&mut switch);
     let max_connections = switch.max_tcp_flows;
     let switch = Switch::bind(switch).map_err(io::Error::other)?;
     let listener = SharedListener::bind(dir.path(), shared_port::GATEWAY)?;

@@ -234,7 +234,7 @@ impl Plan {
             if let Some(address) = address {
                 directory.names.groups.insert(*address, workload.groups());
                 directory.names.servers.extend(workload.name_server.map(|server| (*address, server)));
-                directory.egress.insert(*address, pollux_vmm::egress::rules(&workload.allow_egress));
+                directory.egress.insert(*address, pollux_replica::egress::rules(&workload.allow_egress));
             }
             directory.members.extend(address.map(|address| (name.clone(), address)));
             if workload.is_internal {
@@ -247,7 +247,7 @@ impl Plan {
                 directory.stopped.extend(address);
             }
             directory.names.common.extend(address.or(*floating).map(|address| (name.to_ascii_lowercase(), address)));
-            let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };
+            let forward = |port| Forward { guest: *address, ..pollux_replica::publish::forward(port) };
             directory.forwards.extend(ports.iter().map(forward));
         }
         directory

@@ -11,8 +11,8 @@ use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavail
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
 use pollux_cluster::{ClusterView, DesiredState, HostName, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_replica::error_line;
 use pollux_types::Generation;
-use pollux_vmm::error_line;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -12,8 +12,8 @@ use pollux_api::shared_port;
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
 use pollux_cluster::{Event, EventKind, Step, VolumeRecord, WorkloadName, WorkloadState};
+use pollux_replica::ErrorExt;
 use pollux_storage::label;
-use pollux_vmm::ErrorExt;
 use std::{fs, io};
 
 fn to_api_error(error: io::Error) -> Error {

@@ -12,10 +12,10 @@ use pollux_cluster::{
     Attachment, DiskVersion, Event, EventKind, HostName, ImageLocation, Integrity, MAX_CLONES_PER_HOST,
     PlannedVolumeStep, VolumeKey, VolumeRecord, VolumeStep, WorkloadName,
 };
+use pollux_replica::ErrorExt;
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::{scrub, volume};
 use pollux_types::Generation;
-use pollux_vmm::ErrorExt;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;

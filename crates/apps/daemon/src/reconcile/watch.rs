@@ -7,7 +7,7 @@ use crate::store::records::Store;
 use pollux_api::{ReplicaRequest, Response, WorkloadClient};
 use pollux_arbiter::kv::{ABSENT_KEY, StoreRevision};
 use pollux_cluster::HostName;
-use pollux_vmm::error_line;
+use pollux_replica::error_line;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -15,7 +15,7 @@ use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::spec::{DiskMode, Machine, Volume};
 use pollux_api::{Applied, Change, Error, ErrorCode, Spec};
 use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

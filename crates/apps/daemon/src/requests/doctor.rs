@@ -7,8 +7,8 @@ use crate::requests::handler::Handler;
 use crate::store::records::Store;
 use pollux_api::{Check, CheckResult, Request, State};
 use pollux_cluster::{ClusterView, DesiredState, Fitness, HostName};
+use pollux_replica::error_line;
 use pollux_sandbox::KernelSupport;
-use pollux_vmm::error_line;
 use std::time::{Duration, Instant};
 
 /// The oldest kernel with `close_range(2)`, which the sandbox needs.
@@ -58,7 +58,7 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
     let space = space
         .unwrap_or_else(|error| failed("disk", CheckResult::Error, error_line(&error), "check the state directory"));
     // Only one kind of workload needs KVM, so its absence is no fault of the host.
-    let kvm = match pollux_vmm::machine::check_kvm() {
+    let kvm = match pollux_replica::machine::check_kvm() {
         Ok(()) => passed("kvm", "x86-64 VMs can run here"),
         Err(error) => {
             Check { hint: error.hint, ..passed("kvm", format!("only x86-64 VMs need it; {}", error.message)) }

@@ -12,8 +12,8 @@ use pollux_api::{
     Response, Side, VolumeRequest, server, wire,
 };
 use pollux_cluster::{Host, WorkloadName};
+use pollux_replica::ErrorExt;
 use pollux_trust::Stream;
-use pollux_vmm::ErrorExt;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;

@@ -23,8 +23,8 @@ use pollux_cluster::{
     ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested, StoreStatus,
     TaskKind, WorkloadState,
 };
+use pollux_replica::ErrorExt;
 use pollux_store::StoreUrl;
-use pollux_vmm::ErrorExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@ use crate::requests::handler::{Handler, require_known_host};
 use crate::store::records::Store;
 use pollux_api::{Error, ErrorCode, HostConnections, Request, Response};
 use pollux_cluster::{ClusterView, Departure, HostName};
-use pollux_vmm::error_line;
+use pollux_replica::error_line;
 use rustix::process::Signal;
 use std::io::BufReader;
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@ use crate::requests::info;
 use crate::store::records::{Store, now_ms, volume_file};
 use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
 use pollux_cluster::{ClusterView, HostReport, ImageLocation, Integrity, VolumeRecord};
-use pollux_vmm::LimitKind;
+use pollux_replica::LimitKind;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;

@@ -14,11 +14,11 @@ use pollux_api::{
     send_file, wire,
 };
 use pollux_cluster::{ClusterView, DesiredState, DiskVersion, HostName};
+use pollux_replica::ErrorExt;
+use pollux_replica::history::restore::cluster;
+use pollux_replica::history::snapshot::{self, PrimaryRoute};
 use pollux_storage::label;
 use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
-use pollux_vmm::ErrorExt;
-use pollux_vmm::history::restore::cluster;
-use pollux_vmm::history::snapshot::{self, PrimaryRoute};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::ops::ControlFlow;

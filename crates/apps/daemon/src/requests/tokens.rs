@@ -10,7 +10,7 @@ use crate::store::records::{self, Store, TOKEN_PREFIX, TokenId, TokenRecord, sto
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pollux_api::{Error, ErrorCode, NewToken, TokenInfo};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 
 /// Bounds the size of a record.
 const MAX_ANCESTORS: usize = 16;

@@ -6,7 +6,7 @@ use crate::store::records;
 use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY};
 use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, Spec};
 use pollux_fs::{HeaderLimit, copy_with_digest, file_digest};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};

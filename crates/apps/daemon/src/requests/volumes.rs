@@ -14,7 +14,7 @@ use pollux_api::{
 };
 use pollux_cluster::space::{bytes_to_take, volume_bytes};
 use pollux_cluster::{ClusterView, DesiredState, Integrity, VolumeRecord};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use std::path::PathBuf;
 
 /// The most bytes of a workload's name in the name of its anonymous volume.

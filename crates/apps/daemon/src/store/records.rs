@@ -15,7 +15,7 @@ use pollux_cluster::{
     Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements,
     RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
 };
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;

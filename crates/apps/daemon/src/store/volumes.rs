@@ -9,7 +9,7 @@ use pollux_api::spec::Volume;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{VolumeRecord, WorkloadName};
-use pollux_vmm::ErrorExt;
+use pollux_replica::ErrorExt;
 
 pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find volume {name:?}")).hint("`pollux volume ls` lists the volumes")

@@ -6,8 +6,8 @@ use pollux_machine::Machine;
 use pollux_observer::hart::Task;
 use pollux_observer::{Kernel, MemoryView, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline};
+use pollux_replica::history::recording::RecordingReader;
 use pollux_riscv::TriggerHit;
-use pollux_vmm::history::recording::RecordingReader;
 use std::io::{self, Write};
 
 #[derive(serde::Serialize)]

@@ -6,7 +6,7 @@
 //!
 //! With the `remus` strategy, a checkpoint carries the outputs instead, and a takeover discards the later records.
 //!
-//! `primary/checkpoints.rs` is the sending side. `pollux-replica` applies a checkpoint to the machine and disks.
+//! `primary/checkpoints.rs` is the sending side. `pollux-replication` applies a checkpoint to the machine and disks.
 
 use super::{Backup, State, Trigger};
 use crate::strategy::Strategy;

@@ -5,7 +5,7 @@
 //! which the primary sends after all records written so far. A replica that claims can therefore reproduce every
 //! released output.
 //!
-//! `primary/joining.rs` is the other side. `pollux-replica` copies the machine.
+//! `primary/joining.rs` is the other side. `pollux-replication` copies the machine.
 
 use super::{Backup, BackupCommand, State, Trigger};
 use crate::failure_detector::FailureDetector;

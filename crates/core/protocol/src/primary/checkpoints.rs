@@ -11,7 +11,7 @@
 //! Invariants: at most one checkpoint is in flight, and it is sent after all records that it includes. Outputs wait for
 //! the log, so records never queue behind more than [`MAX_PART_BYTES_IN_FLIGHT`] of parts.
 //!
-//! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica` reads them.
+//! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replication` reads them.
 
 use super::{Primary, Recipients};
 use crate::peer::Peer;

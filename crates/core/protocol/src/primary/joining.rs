@@ -19,7 +19,7 @@
 //!
 //! With the `remus` strategy, the new backup catches up by checkpoints: see `remus.rs`.
 //!
-//! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new backup.
+//! `backup/joining.rs` is the other side. `pollux-replication` copies the machine, and the host selects the new backup.
 
 use super::checkpoints::CheckpointState;
 use super::log_limiter::{Backlog, JoinLogStatus, LogLimiter};

@@ -5,7 +5,7 @@
 //!
 //! | Rule in the paper | Implementation |
 //! |---|---|
-//! | P0, P1: buffer interrupts until the epoch ends and forward them | `pollux-replica` buffers and logs them |
+//! | P0, P1: buffer interrupts until the epoch ends and forward them | `pollux-replication` buffers and logs them |
 //! | P2: at the boundary, await acks, deliver, announce the end | [`waits_at`], [`can_deliver_at`], output barrier |
 //! | P3, P4: the backup buffers forwarded interrupts and ignores its own | common to all strategies |
 //! | P5: the backup ends its epoch after the primary does | the backup runs only as far as its log |

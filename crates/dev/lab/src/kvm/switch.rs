@@ -16,7 +16,7 @@ impl SwitchThread {
     /// Listens for replicas at `socket`, and publishes `guest_port` on a free port of the loopback interface.
     pub fn start(socket: PathBuf, guest_port: u16) -> Result<Self> {
         let port = format!("127.0.0.1:0:{guest_port}").parse().map_err(anyhow::Error::msg)?;
-        let switch = Switch::bind(pollux_vmm::publish::switch_config(socket, &[port]))?;
+        let switch = Switch::bind(pollux_replica::publish::switch_config(socket, &[port]))?;
         let published = *switch.bound().forwards.first().context("the switch has no published port")?;
         let stop = StopHandle::new()?;
         let thread_stop = stop.clone();

@@ -17,7 +17,7 @@
 use super::Failure;
 use crate::fault::{HOST_NAMES, HostId};
 use pollux_protocol::Message;
-use pollux_replica::{HostTime, PeerId};
+use pollux_replication::{HostTime, PeerId};
 use pollux_types::{CheckpointPart, Generation, Icount, RecordBody};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Checks that a takeover replays for no longer than the bound, however slow the backup's disk has been.
 
 use super::Failure;
-use pollux_replica::ReplicaEvent;
+use pollux_replication::ReplicaEvent;
 
 /// A backlog that arises as soon as the disk becomes slow is reported before this time. A later one means that the
 /// primary has outrun a disk whose speed it knew.

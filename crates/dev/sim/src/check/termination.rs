@@ -10,7 +10,7 @@ use super::Failure;
 use crate::fault::{HOST_NAMES, HostId};
 use crate::host::ProcessHistory;
 use pollux_protocol::{HaltReason, Role};
-use pollux_replica::{HaltCause, Outcome};
+use pollux_replication::{HaltCause, Outcome};
 
 /// State of the newest process on a host.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Models how `pollux-replica` drives the `checkpoint` and `remus` strategies, in which the backup applies checkpoints instead of
+//! Models how `pollux-replication` drives the `checkpoint` and `remus` strategies, in which the backup applies checkpoints instead of
 //! replaying the log.
 //!
 //! A checkpoint has the outputs that it carries, the machine state and the end marker. As in the replication loop, parts are queued after

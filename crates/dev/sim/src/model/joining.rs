@@ -1,4 +1,4 @@
-//! Models how `pollux-replica` and its caller add a backup to a running VM (a *join*), and how they remove one.
+//! Models how `pollux-replication` and its caller add a backup to a running VM (a *join*), and how they remove one.
 //!
 //! A join has three stages: the primary copies its machine and starts retaining the log, the backup is built from the
 //! copy, and the backup catches up with the log. The model checker may interleave any other event, including an abort,

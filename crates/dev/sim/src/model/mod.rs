@@ -4,7 +4,7 @@
 //! The state contains the real [`Primary`](pollux_protocol::Primary), [`Backup`](pollux_protocol::Backup) and
 //! `MemoryArbiter`. The arbiter is the store's primary-election interface: a replica submits a *claim* to become the
 //! primary (the *holder*) for a *generation* (failover number). The machine is a stub ([`stub_machine`]), and [`step`]
-//! stands in for `pollux-replica`. `stateright` enumerates the states.
+//! stands in for `pollux-replication`. `stateright` enumerates the states.
 //!
 //! # Time
 //!

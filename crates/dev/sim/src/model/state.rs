@@ -5,7 +5,7 @@
 //! number).
 //!
 //! The protocol and the arbiter are the unmodified production types. The other fields model the bookkeeping of
-//! `pollux-replica` (unconfirmed outputs, holder names) and the environment (links, faults).
+//! `pollux-replication` (unconfirmed outputs, holder names) and the environment (links, faults).
 
 use super::backups::{KeptBackups, Lease};
 use super::bounds::{Bounds, protocol_config};

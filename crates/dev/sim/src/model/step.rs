@@ -1,4 +1,4 @@
-//! Applies the actions of the protocol model: drives the production state machines as `pollux-replica` does, and moves
+//! Applies the actions of the protocol model: drives the production state machines as `pollux-replication` does, and moves
 //! messages between them.
 //!
 //! Effects occur in the same order as in the replication loop: outputs are released, then messages are sent, then

@@ -15,8 +15,8 @@ use pollux_protocol::pairing::backup::BUSY_REASON;
 use pollux_protocol::pairing::{
     BackupAction, BackupInput, BackupPairing, BackupRequirements, HandshakeMessage, LocalDisk, PeerIdentity,
 };
-use pollux_replica::Event;
-use pollux_replica::handshake::{from_wire, to_wire};
+use pollux_replication::Event;
+use pollux_replication::handshake::{from_wire, to_wire};
 use pollux_types::{ClockRate, Input, VirtTime};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@ use pollux_codec::message::WireMessage;
 use pollux_codec::resync::{MAX_DATA_BYTES, ResyncMessage};
 use pollux_machine::CowSnapshot;
 use pollux_protocol::pairing::PrimaryInput;
-use pollux_replica::{HostTime, JoinSnapshot, JoinStart, Replicator};
+use pollux_replication::{HostTime, JoinSnapshot, JoinStart, Replicator};
 use pollux_types::Digest;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;

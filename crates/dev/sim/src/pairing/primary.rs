@@ -18,9 +18,9 @@ use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::{
     HandshakeMessage, PairingFailure, PeerIdentity, PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
-use pollux_replica::Event;
-use pollux_replica::divergence::compare;
-use pollux_replica::handshake::{from_wire, to_offer, to_wire};
+use pollux_replication::Event;
+use pollux_replication::divergence::compare;
+use pollux_replication::handshake::{from_wire, to_offer, to_wire};
 use pollux_types::{Digest, Generation, nanos};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -3,7 +3,7 @@
 use super::{LinkError, LinkReader};
 use crate::poller::{FdSet, Received};
 use pollux_codec::message::WireMessage;
-use pollux_replica::{Event, PeerId};
+use pollux_replication::{Event, PeerId};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -11,7 +11,7 @@
 
 use super::{EncodedMessage, LinkSender};
 use pollux_codec::message::WireMessage;
-use pollux_replica::PeerId;
+use pollux_replication::PeerId;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

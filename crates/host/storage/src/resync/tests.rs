@@ -6,7 +6,7 @@ use crate::label::DiskLabel;
 use pollux_api::{BranchId, Lineage};
 use pollux_codec::resync::{ResyncMessage, SourceDisk};
 use pollux_io::events::{Inbox, inbox};
-use pollux_replica::Event;
+use pollux_replication::Event;
 use pollux_types::{DiskOp, DiskRange, DiskRequest, DiskStatus, Generation};
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -51,7 +51,7 @@ pub fn build(service: &Service, build: &Build, extra_options: &[String]) -> Resu
     let image = &service.image;
     let build_and_import = || {
         let builder = find_builder()?;
-        let directory = pollux_vmm::machine::private_directory()?;
+        let directory = pollux_replica::machine::private_directory()?;
         let mut command = Command::new(&builder);
         command.args(["build", "--platform=linux/amd64", &format!("--tag={image}")]);
         if let Some(text) = &build.dockerfile_inline {

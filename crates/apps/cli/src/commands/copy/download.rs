@@ -7,7 +7,7 @@ use super::{Target, to_path};
 use anyhow::{Context, Result, ensure};
 use pollux_api::{Error, ErrorCode};
 use pollux_libos::file_transfer::{EntryKind, FileEntry, FileRequest, FileResponse};
-use pollux_vmm::file_session::{FileSession, unexpected};
+use pollux_replica::file_session::{FileSession, unexpected};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps};
 use std::collections::BTreeSet;
 use std::fs;

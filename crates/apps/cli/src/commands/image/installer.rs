@@ -4,8 +4,8 @@ use pollux_api::spec::{Machine, Native, Volume};
 use pollux_api::{ByteSize, Spec};
 use pollux_demo::PARENT_PID_ENV;
 use pollux_image::{NativeConfig, NativeRunner};
+use pollux_replica::error_line;
 use pollux_storage::volume;
-use pollux_vmm::error_line;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -110,7 +110,7 @@ pub fn exit_with_parent() {
     let current = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     if result.is_ok() && current != Some(parent) {
         // The parent exited before the death signal was set.
-        std::process::exit(i32::from(pollux_vmm::exit::FAILED));
+        std::process::exit(i32::from(pollux_replica::exit::FAILED));
     }
 }
 
