@@ -58,7 +58,7 @@ pub struct ProtectionArgs {
     on_net_loss: Option<OnNetLoss>,
     /// The bandwidth limit for creating a backup, in bytes per second [default: no limit]
     #[arg(long, value_name = "SIZE")]
-    clone_bandwidth: Option<ByteSize>,
+    join_bandwidth: Option<ByteSize>,
 }
 
 impl StrategyArgs {
@@ -88,6 +88,6 @@ impl ProtectionArgs {
         override_key(&mut protection.digest_interval, self.digest_interval);
         override_key(&mut protection.on_term, self.on_term);
         override_key(&mut protection.on_net_loss, self.on_net_loss);
-        override_key(&mut protection.clone_bandwidth, self.clone_bandwidth);
+        override_key(&mut protection.join_bandwidth, self.join_bandwidth);
     }
 }

@@ -22,7 +22,7 @@ pub struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Waits until `job` has succeeded. Logs each step of a clone once, and after a failure the workload's last output.
+/// Waits until `job` has succeeded. Logs each step of a join once, and after a failure the workload's last output.
 pub fn for_job(daemon: &DaemonClient, job: Job) -> Result<Job, Error> {
     let mut progress = Progress::default();
     let submitted = job.clone();
@@ -60,7 +60,7 @@ fn last_output(daemon: &DaemonClient, job: &Job) -> Result<Vec<String>, Error> {
     Ok(lines.split_off(lines.len().saturating_sub(LAST_LINES)))
 }
 
-/// The steps of a clone that were logged. The daemon repeats the current one every two seconds.
+/// The steps of a join that were logged. The daemon repeats the current one every two seconds.
 #[derive(Default)]
 struct Progress(BTreeSet<String>);
 

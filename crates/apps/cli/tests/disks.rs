@@ -149,11 +149,11 @@ fn waiting_backup_opens_its_image_at_pairing() {
     let flags = |disk: &str| strings(&[&TINY_VM[..], &["--disk", disk]].concat());
     let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags(&backup_image));
     let mut primary = HostConfig::default().start_primary(dir, &listen, &flags(&primary_image));
-    let cause = wait_for_initial_sync(dir, "vm").expect_err("an image with data is never resized");
+    let cause = wait_for_join(dir, "vm").expect_err("an image with data is never resized");
     assert!(cause.contains("bytes on the primary"), "{cause}");
     eventually("the backup logs the cause", || backup.log().contains("bytes on the primary").then_some(()));
     fs::rename(blank_disk(dir, "new.img", 2 << 20), &backup_image).expect("replace the backup's image");
-    add_backup(dir, "vm", &listen).expect("the initial sync succeeds with the new image");
+    add_backup(dir, "vm", &listen).expect("the join succeeds with the new image");
     primary.signal(Signal::INT);
     primary.expect_exit(0);
     backup.expect_exit(0);

@@ -300,16 +300,16 @@ mod partition {
 
     #[test]
     #[ignore = "needs root and iproute2"]
-    fn backup_recovers_from_losing_the_primary_during_initial_sync() {
+    fn backup_recovers_from_losing_the_primary_during_join() {
         let link = VethPair::create();
         let temp = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp.path();
-        let flags = |disk: &str| strings(&[&TINY_VM[..], &["--disk", disk, "--clone-bandwidth", "1M"]].concat());
+        let flags = |disk: &str| strings(&[&TINY_VM[..], &["--disk", disk, "--join-bandwidth", "1M"]].concat());
         let [a, b] = link.hosts();
         let (backup, listen) = b.start_backup(dir, "backup", &flags(&path_in(dir, "b.img")));
         let vm = a.start_unprotected_primary(dir, "vm", &flags(&disk_with_data(dir, "a.img", 8 << 20)));
-        start_initial_sync(dir, "vm", &listen);
-        eventually("the initial sync is in progress", || {
+        start_join(dir, "vm", &listen);
+        eventually("the join is in progress", || {
             status(dir, "vm").ok()?.join.filter(|join| join.sent_bytes + join.disk_sent_bytes > 1 << 19)
         });
         link.disconnect();
@@ -400,7 +400,7 @@ mod mount {
         let (status, output) = start_second_primary();
         assert!(status == Some(70) && output.contains("is held by"), "{status:?}: {output}");
         let (_new_backup, listen) = host().start_backup(&pair.dir, "again", &pair.flags_reusing_primary_disk());
-        add_backup(&pair.dir, "backup", &listen).expect("the initial sync succeeds");
+        add_backup(&pair.dir, "backup", &listen).expect("the join succeeds");
         wait_for_role(&pair.dir, "again", Role::Backup);
         pair.backup.signal(Signal::KILL);
         client.run_load(ms(200)).and_then(|()| client.verify()).expect("responses are consistent");

@@ -1,4 +1,4 @@
-//! Adding, replacing and removing the backup of a running VM. The *initial sync* (`join` in the API) copies the VM's
+//! Adding, replacing and removing the backup of a running VM. A *join* copies the VM's
 //! memory and disks to a new backup.
 
 use crate::common::*;
@@ -86,33 +86,30 @@ fn remus_survives_repeated_failovers_and_changes_of_the_strategy() {
 }
 
 #[test]
-fn initial_sync_to_a_hung_backup_can_be_cancelled() {
+fn join_of_a_hung_backup_can_be_cancelled() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let disk = disk_with_data(dir, "vm.img", 48 << 20);
-    let _primary = HostConfig::default().start_unprotected_primary(
-        dir,
-        "vm",
-        &flags("none", &disk, &["--clone-bandwidth", "32M"]),
-    );
+    let _primary =
+        HostConfig::default().start_unprotected_primary(dir, "vm", &flags("none", &disk, &["--join-bandwidth", "32M"]));
     let (hung_backup, listen) =
         HostConfig::default().start_backup(dir, "stuck", &flags("none", &path_in(dir, "stuck.img"), &[]));
-    start_initial_sync(dir, "vm", &listen);
+    start_join(dir, "vm", &listen);
     wait_for(dir, "vm", "the disk copy has started", |s| {
         s.join.as_ref().is_some_and(|join| join.disk_sent_bytes > 1 << 20)
     });
     hung_backup.signal(Signal::STOP);
     // The socket buffers fill meanwhile, so that the primary blocks in a write.
     std::thread::sleep(ms(500));
-    assert!(status(dir, "vm").expect("query the status").join.is_some(), "the initial sync is still in progress");
+    assert!(status(dir, "vm").expect("query the status").join.is_some(), "the join is still in progress");
     request(dir, "vm", ReplicaRequest::CancelJoin);
-    let cause = wait_for_initial_sync(dir, "vm").expect_err("the initial sync is cancelled");
+    let cause = wait_for_join(dir, "vm").expect_err("the join is cancelled");
     assert!(cause.ends_with("cancelled"), "{cause}");
     start_synced_backup(dir, "vm", "next", &flags("none", &path_in(dir, "next.img"), &[]));
 }
 
 #[test]
-fn initial_sync_does_not_overwrite_a_foreign_disk() {
+fn join_does_not_overwrite_a_foreign_disk() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let _primary = HostConfig::default().start_unprotected_primary(
@@ -134,7 +131,7 @@ fn initial_sync_does_not_overwrite_a_foreign_disk() {
 }
 
 #[test]
-fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
+fn slow_join_reports_progress_and_can_be_cancelled() {
     const BYTES_PER_S: f64 = (4 << 20) as f64;
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
@@ -143,7 +140,7 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
     let _primary = HostConfig::default().start_unprotected_primary(
         dir,
         "vm",
-        &flags("cluster", &disk, &["--clone-bandwidth", "4M"]),
+        &flags("cluster", &disk, &["--join-bandwidth", "4M"]),
     );
     let mut client = Client::new(switch.published[0], 1);
     client.wait_ready();
@@ -153,11 +150,11 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
     let is_busy = |error: &String| error.contains("the backup is busy");
     for cancel_at in [0, 1 << 20, 5 << 20] {
         let started = Instant::now();
-        start_initial_sync(dir, "vm", &listen);
+        start_join(dir, "vm", &listen);
         let join = eventually("enough of the disk has been sent", || {
             let status = status(dir, "vm").ok()?;
             if status.join.is_none() && status.join_error.as_ref().is_some_and(is_busy) {
-                start_initial_sync(dir, "vm", &listen);
+                start_join(dir, "vm", &listen);
             }
             status.join.filter(|join| join.disk_sent_bytes >= cancel_at)
         });
@@ -167,7 +164,7 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
         assert!([JoinStage::Preflight, JoinStage::Disks].contains(&join.stage), "{join:?}");
         // The estimated time left must cover the 16 MiB of memory that are still to be sent.
         assert!(cancel_at < 4 << 20 || join.left_s >= Some(3), "{join:?}");
-        wait_for_initial_sync(dir, "vm").expect_err("the initial sync is cancelled");
+        wait_for_join(dir, "vm").expect_err("the join is cancelled");
         let after_cancel = status(dir, "vm").expect("query the status");
         assert_eq!((after_cancel.role, after_cancel.protection), (Role::Unprotected, ProtectionState::Unprotected));
         client.run_load(ms(100)).expect("the cancellation does not affect the client");
@@ -177,7 +174,7 @@ fn slow_initial_sync_reports_progress_and_can_be_cancelled() {
         Err(error) if is_busy(&error) => None,
         result => Some(result),
     });
-    result.expect("the initial sync succeeds");
+    result.expect("the join succeeds");
     client.verify().expect("no acknowledged write is lost");
 }
 
@@ -186,7 +183,7 @@ fn guest_awaiting_a_backup_runs_after_unprotect() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let _primary = HostConfig::default().start_primary(dir, "127.0.0.1:1", &TINY_VM);
-    let cause = wait_for_initial_sync(dir, "vm").expect_err("no backup listens there");
+    let cause = wait_for_join(dir, "vm").expect_err("no backup listens there");
     assert!(cause.contains("127.0.0.1:1"), "{cause}");
     let waiting = status(dir, "vm").expect("query the status");
     assert_eq!((waiting.protection, waiting.machine.icount), (ProtectionState::AwaitingBackup, 0));

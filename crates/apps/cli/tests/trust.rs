@@ -124,7 +124,7 @@ fn unknown_peer_is_rejected_without_disturbing_the_pair() {
     let attack = |attacker: HostConfig, expected: &str| {
         let attacker_dir = tempfile::tempdir().expect("create a temporary directory");
         let _primary = attacker.start_primary(attacker_dir.path(), &hosts.listen, &TINY_VM);
-        let cause = wait_for_initial_sync(attacker_dir.path(), "vm").expect_err("the backup rejects the attacker");
+        let cause = wait_for_join(attacker_dir.path(), "vm").expect_err("the backup rejects the attacker");
         assert!(cause.contains(expected), "{cause}");
     };
     attack(HostConfig::default(), "--trust");

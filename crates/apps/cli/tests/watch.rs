@@ -153,7 +153,7 @@ fn paused_guest_stays_protected_and_loses_nothing() {
     let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
     assert_eq!(request_error(&dir, "backup", ReplicaRequest::SetStrategy { strategy }), ErrorCode::WrongState);
     let _third = start_synced_backup(&dir, "backup", "third", &pair.flags_reusing_primary_disk());
-    assert!(pair.backup_status().is_some_and(|status| status.paused), "an initial sync does not resume the guest");
+    assert!(pair.backup_status().is_some_and(|status| status.paused), "a join does not resume the guest");
     run_ok(&dir, &["stop", "backup", "--force"]);
     pair.backup.expect_exit(0);
 }

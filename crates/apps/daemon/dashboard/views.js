@@ -291,10 +291,10 @@ function chart(title, values, current, caption, format = duration) {
     h("small", { class: "muted" }, points.length > 0 ? `${caption}; highest ${format(highest)}` : "No samples yet"));
 }
 
-function clone(join) {
+function joinProgress(join) {
   const [sent, total] = [join.sent_bytes + join.disk_sent_bytes, join.total_bytes + join.disk_sent_bytes + join.disk_left_bytes];
   const left = join.left_s == null ? "" : `, about ${join.left_s} s left`;
-  return h("label", { class: "row" }, `${join.for_snapshot ? "Snapshot" : "Clone"}: ${join.stage}, ${Math.round(sent / 2 ** 20)} MiB sent${left}`,
+  return h("label", { class: "row" }, `${join.for_snapshot ? "Snapshot" : "Join"}: ${join.stage}, ${Math.round(sent / 2 ** 20)} MiB sent${left}`,
     h("progress", { value: sent, max: Math.max(total, 1) }));
 }
 
@@ -311,7 +311,7 @@ function detail(state, workload) {
         button(state, "Switch over", "switchover", workload.name, reason),
         button(state, "Test failover", "test-failover", workload.name, reason),
         button(state, ...power, workload.name, workload.desired === "deleted" && "It is being removed."))),
-    h("div", {}, diagnosis(workload), faults.map((text) => h("p", { class: "bad" }, text)), sample?.status.join && clone(sample.status.join)),
+    h("div", {}, diagnosis(workload), faults.map((text) => h("p", { class: "bad" }, text)), sample?.status.join && joinProgress(sample.status.join)),
     h("div", { class: "endpoints" },
       firstOf(endpoints(state, workload), 6, (own) => h("div", {}, own.detail)),
       workload.spec.net?.some((net) => net.cluster) && h("div", { class: "muted" }, `Other workloads reach it as ${workload.name} (${workload.address}).`)),

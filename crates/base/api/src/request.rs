@@ -130,7 +130,7 @@ pub enum ReplicaRequest {
     Pause {
         paused: bool,
     },
-    /// Starts the initial sync to the backup that waits at `address`. Fails if the workload would have more than three
+    /// Starts the join of the backup that waits at `address`. Fails if the workload would have more than three
     /// backups. To replace a backup, add the new one and then remove the old one.
     AddBackup {
         address: String,

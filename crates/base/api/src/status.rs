@@ -2,7 +2,7 @@
 //! command line.
 //!
 //! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
-//! *join* is the initial sync of a new backup. The *store* is the cluster's shared storage.
+//! *join* copies a running workload to a new backup. The *store* is the cluster's shared storage.
 
 use crate::histogram::Histogram;
 use crate::management::HostLoss;

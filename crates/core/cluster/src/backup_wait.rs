@@ -37,14 +37,14 @@ impl Reconciler {
             Phase::AwaitingBackup { wait: BackupWait::Limited } => {}
             _ => return None,
         }
-        let clone_left = match &primary.replica.state {
-            ReplicaState::Primary { clone: Some(clone), .. } => Duration::from_secs(clone.left_s.unwrap_or(0)),
+        let join_left = match &primary.replica.state {
+            ReplicaState::Primary { join: Some(join), .. } => Duration::from_secs(join.left_s.unwrap_or(0)),
             _ => Duration::ZERO,
         };
         let waited = self.elapsed(workload, Timer::BackupAwaited, number);
         let cause = if !view.is_backup_expected(workload, primary, None) {
             "no host is eligible for one"
-        } else if waited.saturating_add(clone_left) > MAX_BACKUP_WAIT {
+        } else if waited.saturating_add(join_left) > MAX_BACKUP_WAIT {
             "the backup is not ready yet"
         } else {
             return None;

@@ -1,7 +1,7 @@
-//! The rules for the backups of a workload whose primary is on this host: assign, clone, replace and release them.
+//! The rules for the backups of a workload whose primary is on this host: assign, add, replace and release them.
 //!
-//! Invariant: the record lists every host that may have a backup. An assignment is written before its clone starts, and
-//! is removed only after the primary has reported that it neither counts nor clones to that backup. A cold start relies
+//! Invariant: the record lists every host that may have a backup. An assignment is written before its join starts, and
+//! is removed only after the primary has reported that it neither counts that backup nor lets it join. A cold start relies
 //! on this list ([`crate::copies`]). A primary may hand over at any time, so `home` stands for its assignment.
 //!
 //! Invariant: a working backup is released only while the primary has more than the workload needs. To replace one, the
@@ -11,7 +11,7 @@ use crate::desired::{BackupAssignment, Event, EventKind, HostName, Task, TaskKin
 use crate::fitness::{Defect, Fitness};
 use crate::handover::choose_successor;
 use crate::placement::{
-    MAX_CLONES_PER_HOST, RejectReason, Replicas, check_eligible, choose_host, choose_host_among, less_loaded_host,
+    MAX_JOINS_PER_HOST, RejectReason, Replicas, check_eligible, choose_host, choose_host_among, less_loaded_host,
     suitability,
 };
 use crate::reconciler::{RecentFailure, Reconciler, Step, Timer, update_step};
@@ -24,12 +24,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// How long an assigned backup may take until its clone starts.
+/// How long an assigned backup may take until its join starts.
 const BACKUP_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long placement waits for a more suitable host to report that its earlier replica has exited.
 const EXIT_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the result of a clone may take to appear in the primary's status.
-const CLONE_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the result of a join may take to appear in the primary's status.
+const JOIN_RESULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a host is not chosen again after a failure on it.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long a backup may have a fault before it is replaced, and how long its host is then not chosen again.
@@ -177,7 +177,7 @@ impl ClusterView {
         primary: PrimaryInfo<'_>,
         replaced: Option<&HostName>,
     ) -> bool {
-        if primary.is_cloning || workload.pending_backup().is_some() {
+        if primary.has_join || workload.pending_backup().is_some() {
             return true;
         }
         let is_transient = |reason: &RejectReason| matches!(reason, RejectReason::Busy | RejectReason::HasProcess);
@@ -219,7 +219,7 @@ impl Reconciler {
             return Some(step);
         }
         let wanted = workload.requirements.backups.max(usize::from(target.switch_over));
-        if wanted == 0 && (primary.is_cloning || !primary.backups.is_empty()) {
+        if wanted == 0 && (primary.has_join || !primary.backups.is_empty()) {
             return Some(Step::Unprotect);
         }
         let successor = if target.switch_over { choose_successor(view, workload, target) } else { None };
@@ -255,7 +255,7 @@ impl Reconciler {
             self.stop_timer(workload, Timer::BackupMissing);
             return if target.switch_over { None } else { self.balance(view, workload) };
         }
-        if primary.is_cloning {
+        if primary.has_join {
             return None;
         }
         // The new backup may be in the rack of the one that it replaces.
@@ -339,7 +339,7 @@ impl Reconciler {
         view.hosts.keys().filter(is_worth_trying).collect()
     }
 
-    /// Assigns a new backup to a host, unless this host's clones are at their limit.
+    /// Assigns a new backup to a host, unless this host's joins are at their limit.
     fn assign_backup(
         &mut self,
         view: &ClusterView,
@@ -349,7 +349,7 @@ impl Reconciler {
         hosts: &[&HostName],
     ) -> Option<Step> {
         let missing_for = self.elapsed(workload, Timer::BackupMissing, workload.last_number);
-        if view.load(&self.local_host).outgoing_clones >= MAX_CLONES_PER_HOST {
+        if view.load(&self.local_host).outgoing_joins >= MAX_JOINS_PER_HOST {
             return None;
         }
         let replicas = Replicas { primary_host: &self.local_host, replaced };
@@ -370,7 +370,7 @@ impl Reconciler {
                 Ok(()) => host.clone(),
                 Err(RejectReason::Busy) => return None,
                 // A host that has just started, or whose replica has just exited, is eligible in a moment.
-                Err(RejectReason::HasProcess | RejectReason::Down) if missing_for < CLONE_RESULT_TIMEOUT => {
+                Err(RejectReason::HasProcess | RejectReason::Down) if missing_for < JOIN_RESULT_TIMEOUT => {
                     return None;
                 }
                 Err(cause) => {
@@ -405,7 +405,7 @@ impl Reconciler {
     ) -> Option<Step> {
         let BackupAssignment { host, number, .. } = backup;
         let replica = view.replica(host, &workload.name).filter(|replica| replica.number == *number);
-        let is_requested = self.is_timer_running(workload, Timer::CloneRequested, *number);
+        let is_requested = self.is_timer_running(workload, Timer::JoinRequested, *number);
         let pending_for = self.elapsed(workload, Timer::BackupPending, *number);
         let report = view.reports.get(host);
         let defect = view.host_defect(host).map(|defect| defect.to_string());
@@ -419,22 +419,22 @@ impl Reconciler {
             }
             // The backup that it was chosen to replace has taken over.
             _ if share_rack(view, host, &self.local_host) => "the primary has moved into its rack".into(),
-            _ if primary.is_cloning => {
-                self.stop_timer(workload, Timer::CloneRequested);
-                self.elapsed(workload, Timer::CloneRequested, *number);
+            _ if primary.has_join => {
+                self.stop_timer(workload, Timer::JoinRequested);
+                self.elapsed(workload, Timer::JoinRequested, *number);
                 return None;
             }
             _ if is_requested && primary.failure.is_some() => primary.failure?.into(),
             Some(ReplicaState::Absent) => "its process has exited".into(),
-            _ if is_requested && self.elapsed(workload, Timer::CloneRequested, *number) > CLONE_RESULT_TIMEOUT => {
-                "the clone has ended without a result".into()
+            _ if is_requested && self.elapsed(workload, Timer::JoinRequested, *number) > JOIN_RESULT_TIMEOUT => {
+                "the join has ended without a result".into()
             }
             _ if is_requested => return None,
-            // The clone would send the same image a second time.
+            // The join would send the same image a second time.
             Some(ReplicaState::Waiting) if replica?.is_fetching && !workload.phase.is_restarting() => return None,
             Some(ReplicaState::Waiting) => {
                 let address = replica?.address.clone()?;
-                self.elapsed(workload, Timer::CloneRequested, *number);
+                self.elapsed(workload, Timer::JoinRequested, *number);
                 // Before a restart, the record may name other files. After a failure, the backup's files may be the cause.
                 let has_boot_files =
                     !replica?.lacks_boot_files && !workload.phase.is_restarting() && primary.failure.is_none();
@@ -446,8 +446,8 @@ impl Reconciler {
             _ => return None,
         };
         self.record_failure(&workload.name, host, cause.clone());
-        if primary.is_cloning {
-            return Some(Step::CancelClone);
+        if primary.has_join {
+            return Some(Step::CancelJoin);
         }
         let text = format!("the backup of {} on {host} has failed: {cause}", workload.name);
         Some(without_backup(workload, backup, Some(Event::new(EventKind::BackupFailed, text))))
@@ -457,7 +457,7 @@ impl Reconciler {
     /// after a failure.
     fn balance(&self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
         let is_movable = !workload.is_pinned && workload.task.is_none() && workload.phase.start().is_none();
-        if !is_movable || workload.backups.is_empty() || view.load(&self.local_host).outgoing_clones > 0 {
+        if !is_movable || workload.backups.is_empty() || view.load(&self.local_host).outgoing_joins > 0 {
             return None;
         }
         if let Some(updated) = view.with_primary_off_store_host(workload) {

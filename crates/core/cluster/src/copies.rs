@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
-//! - No clone overwrites a copy unless its source is proved to contain it. The host sets any other copy aside.
+//! - No join overwrites a copy unless its source is proved to contain it. The host sets any other copy aside.
 //! - An idle copy is deleted only if the copies of two hosts that are up are proved to contain it, and no host
 //!   reports damage.
 
@@ -531,7 +531,7 @@ impl ClusterView {
     fn usable_copy(&self, workload: &WorkloadState, host: &HostName) -> Result<&DiskCopy, String> {
         let copy = self.last_copy(host, workload).ok_or_else(|| format!("{host} has no copy of its disks"))?;
         if copy.is_incomplete {
-            return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
+            return Err(format!("the copy on {host} is incomplete, because a join into it was interrupted"));
         }
         if copy.is_damaged {
             return Err(format!("the metadata of the copy on {host} is damaged"));

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// The format of a workload's record that this version reads. A host never writes a record of another
 /// format, because it would drop the fields that it does not know.
-pub const RECORD_FORMAT: u32 = 6;
+pub const RECORD_FORMAT: u32 = 7;
 /// Stands for the format of a record that has a key or a variant which this version does not know. It is never stored.
 pub const EXTENDED_FORMAT: u32 = u32::MAX;
 /// How many ended runs a workload's record lists. The hosts keep the output of these runs.

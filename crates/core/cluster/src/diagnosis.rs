@@ -9,8 +9,8 @@ use crate::copies::StartBlock;
 use crate::desired::{DesiredState, EXTENDED_FORMAT, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
 use crate::fitness::{Defect, Fitness};
 use crate::phase::BackupWait;
-use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
-use crate::report::{CloneProgress, DiskCopy, Health, ReplicaFault, ReplicaReport, ReplicaState};
+use crate::placement::{MAX_JOINS_PER_HOST, RejectReason, Replicas, choose_host};
+use crate::report::{DiskCopy, Health, JoinProgress, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
 use crate::view::{ClaimState, ClusterView, PrimaryInfo};
 use alloc::format;
@@ -414,13 +414,13 @@ impl ClusterView {
 
     fn diagnose_missing_backup(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
         let protecting = |cause: String| new_diagnosis(State::Protecting, cause, NO_HINT);
-        if let ReplicaState::Primary { clone: Some(CloneProgress { stage, sent_mib, left_s, slowdown }), .. } =
+        if let ReplicaState::Primary { join: Some(JoinProgress { stage, sent_mib, left_s, slowdown }), .. } =
             &primary.replica.state
         {
             let eta_text = left_s.map_or_else(String::new, |left_s| format!(", about {left_s} s left"));
             let slowdown_text = slowdown.as_ref().map_or_else(String::new, |slowdown| format!("; {slowdown}"));
             return protecting(format!(
-                "it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}{slowdown_text}"
+                "a new backup is joining: {stage}, {sent_mib} MiB sent{eta_text}{slowdown_text}"
             ));
         }
         if let Some(backup) = workload.pending_backup() {
@@ -431,11 +431,11 @@ impl ClusterView {
         if workload.backups.len() != primary.backups.len() {
             return protecting("its backup is being replaced".into());
         }
-        let is_queued = self.load(primary.host).outgoing_clones >= MAX_CLONES_PER_HOST;
+        let is_queued = self.load(primary.host).outgoing_joins >= MAX_JOINS_PER_HOST;
         let reasons = match choose_host(self, workload, Replicas { primary_host: primary.host, replaced: None }) {
             Ok(host) if !is_queued => return protecting(format!("a backup is about to start on {host}")),
             Err(reasons) if reasons.iter().all(|(_, reason)| *reason != RejectReason::Busy) => reasons,
-            _ => return protecting("its clone is queued behind others".into()),
+            _ => return protecting("its join is queued behind others".into()),
         };
         let reasons_text = format_reasons(&reasons);
         let hint = placement_hint(&reasons);

@@ -182,7 +182,7 @@ mod tests {
                 generation: 5,
                 backups: Vec::new(),
                 slow_backups: Vec::new(),
-                clone: None,
+                join: None,
                 failure: None,
             },
             faults: vec![ReplicaFault::ClaimMissing],

@@ -67,7 +67,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
         Step::RestoreClaim { .. } => assert!(has_local_process, "only a running replica knows its claim"),
         Step::AddBackup { .. } => {
             assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");
-            assert!(workload.pending_backup().is_some(), "a backup is recorded before its clone starts");
+            assert!(workload.pending_backup().is_some(), "a backup is recorded before its join starts");
         }
         Step::SwitchOver(_) => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
@@ -77,7 +77,7 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
             assert!(!workload.phase.awaits_backup(), "the record ends the wait first");
         }
-        Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::Stop => {
+        Step::CancelJoin | Step::RemoveBackup(_) | Step::Unprotect | Step::Stop => {
             assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
         }
         Step::StopReplica(_) | Step::Kill(_) | Step::FailStart { .. } => {}

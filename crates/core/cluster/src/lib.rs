@@ -62,14 +62,14 @@ pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use phase::{BackupWait, Phase};
 pub use placement::{
-    MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
+    MAX_JOINS_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,
     has_report_space,
 };
 pub use pollux_types::CpuFeatures;
 pub use reachability::UNREACHABLE_RETRY_DELAY;
 pub use reconciler::{CRASH_FREE_RUN, Reconciler, Step};
 pub use report::{
-    BackupPace, CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
+    BackupPace, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, JoinProgress, ReplicaFault,
     ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, SlowBackup, VersionRange,
 };
 pub use restore::{RecordName, SeenRecords, StoreAge, StoreEvidence};

@@ -16,8 +16,8 @@ pub const MAX_REPLICAS_PER_CPU: u32 = 64;
 /// The limit of workloads and their disks on a host, whether they run or not. Each takes about 500 bytes of the host's
 /// report, which must fit into one value of the store.
 pub const MAX_REPORT_ENTRIES: usize = 400;
-/// How many clones a host sends at a time, and how many it is chosen for. Further clones wait.
-pub const MAX_CLONES_PER_HOST: u64 = 3;
+/// How many joins a host sends at a time, and how many it is chosen for. Further joins wait.
+pub const MAX_JOINS_PER_HOST: u64 = 3;
 /// How many of the equally suitable hosts are compared by load. If all were, every primary that loses its backup would
 /// choose the same host (Mitzenmacher, *The Power of Two Choices in Randomized Load Balancing*, 2001).
 const SAMPLE_SIZE: usize = 3;
@@ -42,7 +42,7 @@ pub enum RejectReason {
     /// The host has not reported the exit of an earlier replica, so it may have failed.
     #[error("its earlier replica has not exited")]
     HasProcess,
-    #[error("it is receiving {MAX_CLONES_PER_HOST} other clones")]
+    #[error("it is receiving {MAX_JOINS_PER_HOST} other joins")]
     Busy,
     /// The host's daemon has sent no recent heartbeat.
     #[error("it is down: its daemon sends no heartbeats")]
@@ -135,7 +135,7 @@ pub fn check_eligible(
     let has_cpu = load.replicas < u64::from(report.cpus) * u64::from(MAX_REPLICAS_PER_CPU);
     require(has_cpu, RejectReason::TooManyReplicas { replicas: load.replicas, cpus: report.cpus })?;
     require(has_report_space(view, host, &workload.name, workload.requirements.disks), RejectReason::TooManyEntries)?;
-    require(load.incoming_clones < MAX_CLONES_PER_HOST, RejectReason::Busy)
+    require(load.incoming_joins < MAX_JOINS_PER_HOST, RejectReason::Busy)
 }
 
 /// Returns whether `host` may have the workload `name` with this many disks. It may always keep what it has.

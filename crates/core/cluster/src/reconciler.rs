@@ -5,12 +5,12 @@
 //! assigned.
 //!
 //! ```text
-//!  no primary ── start ──► unprotected ── place ──► backup assigned ── clone ──► protected
+//!  no primary ── start ──► unprotected ── place ──► backup assigned ── join ──► protected
 //!       ▲                       ▲                          │ failure, timeout        │
 //!       │ exit, all hosts lost  └──────────────────────────┴──── backup lost ────────┘
 //! ```
 //!
-//! A *clone* is the initial sync of a new backup. A *claim* is the record in the shared store that makes a process the
+//! In a *join*, a new backup gets a copy of the running workload. A *claim* is the record in the shared store that makes a process the
 //! primary; it is *released* on a clean exit. Each replica process has a *number* that is unique for its workload.
 //!
 //! The reconciler is level-triggered: each step follows from the observed state, not from earlier steps. Its own state
@@ -63,27 +63,27 @@ pub enum Step {
     UpdateVolumes(Vec<VolumeRecord>),
     /// Start a backup process that waits for the primary, if the store still has the workload with this record's ID.
     StartBackup(u64),
-    /// Move this host's disks to where no clone overwrites them, for this reason.
+    /// Move this host's disks to where no join overwrites them, for this reason.
     SetAside(String),
     /// Delete this host's disks, which are far behind those of two other hosts.
     DeleteCopy,
     /// Tell the local replica that no later generation than this one was granted. It writes its claim again if the store has
     /// lost that, and no longer defers the next one.
     RestoreClaim { generation: u64 },
-    /// Write this host's report, and then tell the local primary to clone itself to the backup at `address`. The report
+    /// Write this host's report, and then tell the local primary to let the backup at `address` join. The report
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
     AddBackup {
         address: String,
         /// Whether the backup's host has the files from which the primary's run has started.
         has_boot_files: bool,
     },
-    /// Tell the local primary to run the workload without waiting for its first backup. A clone continues.
+    /// Tell the local primary to run the workload without waiting for its first backup. A join continues.
     RunWithoutBackup,
-    /// Tell the local primary to abort its clone.
-    CancelClone,
+    /// Tell the local primary to abort its join.
+    CancelJoin,
     /// Tell the local primary to release the backup at this address.
     RemoveBackup(String),
-    /// Tell the local primary to release all its backups, and to abort its clone.
+    /// Tell the local primary to release all its backups, and to abort its join.
     Unprotect,
     /// Tell the local primary to exchange roles with the backup at this address.
     SwitchOver(String),
@@ -117,7 +117,7 @@ pub(crate) enum Timer {
     BackupMissing,
     BackupPending,
     BackupFaulty,
-    CloneRequested,
+    JoinRequested,
     Handover,
     HandoverRetry,
     HandoverRefused,
@@ -470,7 +470,7 @@ impl Reconciler {
         if let Some(step) = self.end_backup_wait(view, workload, primary) {
             return Some(step);
         }
-        // The store would refuse every clone and every handover.
+        // The store would refuse every join and every handover.
         if primary.replica.lacks_claim() {
             return None;
         }

@@ -1,7 +1,7 @@
 //! The report that each host keeps in the shared store. A host writes it only when it changes, and the last report of
 //! a host that is down stays readable.
 //!
-//! A *clone* is the initial sync of a new backup. A *generation* is the workload's failover number.
+//! In a *join*, a new backup gets a copy of the running workload. A *generation* is the workload's failover number.
 
 use crate::desired::{HostName, WorkloadName};
 use crate::fitness::HostEvidence;
@@ -197,13 +197,13 @@ pub struct DiskCopy {
     pub generation: u64,
     /// Whether the primary of that generation wrote them. A backup's disks may lack the last writes.
     pub is_from_primary: bool,
-    /// Whether a clone into the disks was interrupted, which leaves them inconsistent.
+    /// Whether a join into the disks was interrupted, which leaves them inconsistent.
     pub is_incomplete: bool,
     /// Whether the store was restored after the disks were written, so that it may not know their generation.
     pub predates_restore: bool,
     /// Whether the metadata of a volume is damaged, so that no workload can start from it.
     pub is_damaged: bool,
-    /// Whether a clone has refused to overwrite the disks, because its source lacks something that they have.
+    /// Whether a join has refused to overwrite the disks, because its source lacks something that they have.
     pub must_be_kept: bool,
     /// What each disk holds.
     pub versions: Vec<DiskVersion>,
@@ -291,7 +291,7 @@ pub enum ReplicaState {
     Starting,
     /// A backup that waits for the primary to connect.
     Waiting,
-    /// A backup that receives a clone.
+    /// A backup whose join is in progress.
     Joining,
     /// A backup that can take over.
     Backup {
@@ -312,9 +312,9 @@ pub enum ReplicaState {
         /// Those of them that do not keep up.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         slow_backups: Vec<SlowBackup>,
-        /// The progress of a clone to a new backup.
-        clone: Option<CloneProgress>,
-        /// Why the last clone failed.
+        /// The progress of a new backup's join.
+        join: Option<JoinProgress>,
+        /// Why the last join failed.
         #[serde(default)]
         failure: Option<String>,
     },
@@ -339,9 +339,9 @@ pub enum BackupPace {
     Behind,
 }
 
-/// The progress of a clone.
+/// The progress of a join.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct CloneProgress {
+pub struct JoinProgress {
     /// The name of the current stage.
     pub stage: String,
     /// Memory and disk data sent so far.
@@ -349,7 +349,7 @@ pub struct CloneProgress {
     /// The estimated remaining time in seconds.
     #[serde(default)]
     pub left_s: Option<u64>,
-    /// Why and how far the workload is slowed down so that the clone ends.
+    /// Why and how far the workload is slowed down so that the join ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slowdown: Option<String>,
 }
@@ -443,7 +443,7 @@ mod tests {
                 generation: 1,
                 backups: Vec::new(),
                 slow_backups: Vec::new(),
-                clone: None,
+                join: None,
                 failure: Some(text.into()),
             },
             health: Some(Health::NotReady(text.into())),

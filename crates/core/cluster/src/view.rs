@@ -85,8 +85,8 @@ pub(crate) struct HostLoad {
     pub(crate) primaries: u64,
     /// The workloads that its report does not have yet, plus their disks.
     pub(crate) unreported_entries: u64,
-    pub(crate) outgoing_clones: u64,
-    pub(crate) incoming_clones: u64,
+    pub(crate) outgoing_joins: u64,
+    pub(crate) incoming_joins: u64,
 }
 
 /// A workload's primary, as its host reports it.
@@ -97,9 +97,9 @@ pub(crate) struct PrimaryInfo<'a> {
     pub(crate) generation: u64,
     /// The addresses of the primary's backups.
     pub(crate) backups: &'a [String],
-    /// Whether the initial sync of a new backup is in progress.
-    pub(crate) is_cloning: bool,
-    /// Why the last initial sync failed.
+    /// Whether the join of a new backup is in progress.
+    pub(crate) has_join: bool,
+    /// Why the last join failed.
     pub(crate) failure: Option<&'a str>,
 }
 
@@ -153,14 +153,14 @@ impl ClusterView {
             let load = loads.entry(destination.clone()).or_default();
             load.primaries = apply(load.primaries, 1);
         }
-        // The clone of a primary that is lost occupies no place in the queue.
+        // The join of a primary that is lost occupies no place in the queue.
         if let Some(backup) = workload.pending_backup()
             && let Some(primary_host) = primary_host
         {
             let source = loads.entry(primary_host.clone()).or_default();
-            source.outgoing_clones = apply(source.outgoing_clones, 1);
+            source.outgoing_joins = apply(source.outgoing_joins, 1);
             let target = loads.entry(backup.host.clone()).or_default();
-            target.incoming_clones = apply(target.incoming_clones, 1);
+            target.incoming_joins = apply(target.incoming_joins, 1);
         }
     }
 
@@ -235,12 +235,12 @@ impl ClusterView {
     /// (failover number) has been replaced.
     pub(crate) fn primary<'a>(&'a self, workload: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
         let primary = self.replicas(workload).filter_map(|(host, replica)| match &replica.state {
-            ReplicaState::Primary { generation, backups, clone, failure, .. } => Some(PrimaryInfo {
+            ReplicaState::Primary { generation, backups, join, failure, .. } => Some(PrimaryInfo {
                 host,
                 replica,
                 generation: *generation,
                 backups,
-                is_cloning: clone.is_some(),
+                has_join: join.is_some(),
                 failure: failure.as_deref(),
             }),
             _ => None,
@@ -261,7 +261,7 @@ impl ClusterView {
         let counted =
             workload.backups.iter().filter(|backup| backup.address.iter().any(|address| addresses.contains(address)));
         let mut hosts = Vec::from_iter(counted.map(|backup| &backup.host));
-        // The record follows a moment after a clone or a handover.
+        // The record follows a moment after a join or a handover.
         for (host, replica) in self.last_reports(&workload.name) {
             if replica.address.as_ref().is_some_and(|address| addresses.contains(address)) && !hosts.contains(&host) {
                 hosts.push(host);
@@ -321,7 +321,7 @@ mod tests {
 
     fn primary(generation: u64, backups: &[&str]) -> ReplicaReport {
         let backups = backups.iter().map(|address| (*address).into()).collect();
-        let state = ReplicaState::Primary { generation, backups, slow_backups: Vec::new(), clone: None, failure: None };
+        let state = ReplicaState::Primary { generation, backups, slow_backups: Vec::new(), join: None, failure: None };
         ReplicaReport { state, ..ReplicaReport::default() }
     }
 

@@ -19,7 +19,7 @@
 //! so its state is consistent with every output that clients have seen. Once it starts to claim, it accepts and
 //! acknowledges nothing more, and the records that it holds become the final log.
 //!
-//! See `joining` for the initial sync with a running primary, `retention` for following it into a new generation,
+//! See `joining` for joining a running primary, `retention` for following it into a new generation,
 //! `exchange` for a planned handover, `claim`
 //! for arbiter requests and `failure_detector` for timeouts. `pollux-replication` applies the records.
 
@@ -59,7 +59,7 @@ const MAX_COMMANDS: usize = 6;
 pub enum BackupCommand {
     /// Claim this generation from the arbiter.
     Claim(Generation),
-    /// The initial sync is complete. This replica's disks are now a valid copy for this generation.
+    /// The join is complete. This replica's disks are now a valid copy for this generation.
     Joined(Generation),
     /// The primary has kept this backup in a new generation, for which its disks are now a valid copy.
     Retained(Generation),
@@ -78,7 +78,7 @@ pub enum BackupCommand {
 
 #[derive(Clone, Hash, Debug)]
 enum State {
-    /// The initial sync with a running primary is in progress, and this replica may not take over ([`joining`]).
+    /// This backup is joining a running primary, and may not take over ([`joining`]).
     Joining,
     Backup,
     Claiming(PendingClaim),

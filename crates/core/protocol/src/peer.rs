@@ -195,7 +195,7 @@ impl Peer {
         self.last_queued_at = now;
     }
 
-    /// Restarts failure detection and the lease when a new backup completes its initial sync.
+    /// Restarts failure detection and the lease when a new backup completes its join.
     pub(crate) fn start_failure_detection(&mut self, config: &ProtocolConfig, now: HostTime) {
         self.detector = FailureDetector::new(config, now);
         self.unacked_queue_times.clear();

@@ -12,7 +12,7 @@ pub(crate) enum Timer {
     Heartbeat,
     /// The failure timeout of a peer.
     Failure,
-    /// A backup in its initial sync needs a heartbeat, or has timed out.
+    /// A backup in its join needs a heartbeat, or has timed out.
     Join,
     /// The deadline for the backup to take over after a handover.
     Handover,

@@ -1,8 +1,8 @@
 //! Configuration, results and status types of the protocol.
 //!
 //! A *generation* is the workload's failover number. A *claim* is a replica's attempt to become primary for a
-//! generation, and the *arbiter* is the shared store's interface that decides it. A *join* is a new backup's initial
-//! sync. An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or
+//! generation, and the *arbiter* is the shared store's interface that decides it. A *join* makes a new
+//! backup. An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or
 //! syscalls).
 
 use crate::strategy::Strategy;

@@ -1,4 +1,4 @@
-//! Tests for a *join*: the initial sync that adds a backup to a running workload. A *claim* is a replica's attempt to
+//! Tests for a *join*, which adds a backup to a running workload. A *claim* is a replica's attempt to
 //! become primary for the next generation (failover number).
 
 use pollux_protocol::*;

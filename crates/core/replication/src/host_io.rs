@@ -2,7 +2,7 @@
 //! Operations return no errors; failures arrive as an [`Event`], because the loop must continue either way.
 //!
 //! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
-//! *join* is a new backup's initial sync. An *icount* is a value of the machine's logical clock.
+//! *join* copies a running workload to a new backup. An *icount* is a value of the machine's logical clock.
 //!
 //! Invariant: every method that safety depends on has no default, so that no host can omit it. A [`ReplicaEvent`] is
 //! informational, and a host can safely drop it.
@@ -161,7 +161,7 @@ pub enum ReplicaEvent {
     HandoverFailed(HandoverCause),
     /// The primary has asked this replica to take over.
     TakeoverRequested,
-    /// This replica has completed its initial sync and is now the backup.
+    /// This replica has completed its join and is now the backup.
     Joined,
     /// The primary timed out or the link broke.
     PrimarySuspected,

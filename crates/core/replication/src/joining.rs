@@ -1,4 +1,4 @@
-//! Starts a *join*, the initial sync that adds a backup to a running workload, by choosing the moment of the snapshot.
+//! Starts a *join*, which adds a backup to a running workload, by choosing the moment of the snapshot.
 //!
 //! ```text
 //!  begin_join ──► Ready: the caller snapshots machine and disks, and sends them while the workload runs

@@ -28,7 +28,7 @@ pub struct SimulateArgs {
     #[arg(long, value_enum)]
     machine: Option<Machine>,
     /// Number of hosts, 2 to 8 [default: from the seed; one in three has a spare]. With more than two, the VM
-    /// is reprotected and restarted as needed
+    /// gets new backups and is restarted as needed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=8))]
     hosts: Option<u8>,
     /// Replication strategy for all runs [default: from the seed]

@@ -68,7 +68,7 @@ pub enum TimeBase {
     Start,
     /// The VM runs for the first time.
     Run,
-    /// The first time that a primary sends `Joined`, which completes a new backup's initial sync.
+    /// The first time that a primary sends `Joined`, which completes a new backup's join.
     Joined,
 }
 

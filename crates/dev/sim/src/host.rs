@@ -31,7 +31,7 @@ pub(crate) struct ProcessHistory {
     pub(crate) won_before_stop: bool,
     /// The process is a backup that was added to an already running VM.
     pub(crate) is_joining: bool,
-    /// Global loop iteration number at which the process received `Joined`, which ends its initial sync.
+    /// Global loop iteration number at which the process received `Joined`, which ends its join.
     pub(crate) joined_at: Option<u64>,
     /// The process has tried to become primary while it was a backup, with any result.
     pub(crate) claimed_as_backup: bool,

@@ -273,7 +273,7 @@ impl HostIo for SimIo<'_> {
     fn finish_join(&mut self, result: Result<(), JoinFailure>) {
         match result {
             Ok(()) => self.log(format_args!("the VM has a new backup")),
-            Err(reason) => self.log(format_args!("the new backup's initial sync failed: {reason}")),
+            Err(reason) => self.log(format_args!("the new backup's join failed: {reason}")),
         }
     }
 

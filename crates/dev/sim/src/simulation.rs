@@ -46,7 +46,7 @@ const FENCE_POLL_INTERVAL_NS: u64 = 5 * MS;
 /// Time allowed for the clients' final readback.
 const READBACK_TIMEOUT_NS: u64 = 1_500 * MS;
 /// Time allowed for the VM to get a backup after the faults stop.
-const REPROTECT_TIMEOUT_NS: u64 = 6_000 * MS;
+const JOIN_TIMEOUT_NS: u64 = 6_000 * MS;
 /// A backup that was reported as behind may replay for this long.
 const DRAIN_TIMEOUT_NS: u64 = 60_000 * MS;
 
@@ -144,7 +144,7 @@ pub(crate) struct Simulation {
     pub(crate) vm_running: bool,
     /// The most recent primary, whose disk is authoritative.
     pub(crate) last_primary: HostId,
-    /// The host last tried as a new backup, and the start time of its initial sync.
+    /// The host last tried as a new backup, and the start time of its join.
     pub(crate) last_candidate: HostId,
     pub(crate) join_started_ns: u64,
     /// Number of handshake sessions opened.
@@ -254,7 +254,7 @@ impl Simulation {
         if self.hosts.iter().any(|host| host.state == ProcessState::Running(Role::Draining)) {
             since_ns > DRAIN_TIMEOUT_NS
         } else if self.plan.has_spares() {
-            since_ns > REPROTECT_TIMEOUT_NS || is_done && self.is_protected()
+            since_ns > JOIN_TIMEOUT_NS || is_done && self.is_protected()
         } else {
             since_ns > READBACK_TIMEOUT_NS || (is_done || !self.is_serving()) && !self.is_failing_over()
         }

@@ -108,7 +108,7 @@ fn busy_replica_causes_no_takeover_and_a_paused_one_does() {
 }
 
 #[test]
-fn vm_is_reprotected_without_data_loss() {
+fn vm_gets_a_new_backup_without_data_loss() {
     let booted_guest = BootedGuest::boot();
     let mut joins = 0;
     let mut starts = 0;

@@ -10,8 +10,8 @@ use pollux_types::{DiskOp, DiskStatus, Input, Output};
 
 const REBOOT_GUEST: &[u8] = include_bytes!("../../../../guests/reboot/reboot.elf");
 
-/// Clones a machine through a snapshot, like the initial sync of a backup.
-fn clone_via_snapshot(machine: &mut RiscvMachine) -> RiscvMachine {
+/// Copies a machine through a snapshot, like the join of a backup.
+fn copy_via_snapshot(machine: &mut RiscvMachine) -> RiscvMachine {
     RiscvMachine::restore(&machine.snapshot()).unwrap()
 }
 
@@ -38,7 +38,7 @@ fn read_checkpoint(
 #[test]
 fn checkpoint_reproduces_state_at_capture() {
     let mut vm = harness::boot_busy_guest("");
-    let mut replica = clone_via_snapshot(&mut vm.machine);
+    let mut replica = copy_via_snapshot(&mut vm.machine);
     vm.machine.start_tracking();
     for request_id in 2..12 {
         vm.schedule_input(Input::Packet {
@@ -78,7 +78,7 @@ fn checkpoints_survive_reboots() {
     let config = Config { ram_bytes: 8 << 20, on_reset: OnReset::Restart, ..Config::default() };
     let boot = Boot::Kernel { image: REBOOT_GUEST, initrd: None, command_line: "" };
     let mut machine = RiscvMachine::new(&config, boot).expect("create the machine");
-    let mut replica = clone_via_snapshot(&mut machine);
+    let mut replica = copy_via_snapshot(&mut machine);
     machine.start_tracking();
     let mut random = Random(0xb007);
     for round in 0..60 {
@@ -112,7 +112,7 @@ fn checkpoints_survive_reboots() {
 #[test]
 fn invalid_checkpoint_changes_nothing() {
     let mut vm = harness::boot_busy_guest("");
-    let mut replica = clone_via_snapshot(&mut vm.machine);
+    let mut replica = copy_via_snapshot(&mut vm.machine);
     vm.machine.start_tracking();
     vm.run_until(|vm| vm.uart.len() > 100_000 || vm.machine.icount().0 > 5_000_000);
     vm.machine.capture_changes();
@@ -151,7 +151,7 @@ fn invalid_checkpoint_changes_nothing() {
 #[test]
 fn cow_snapshot_is_unaffected_by_applied_checkpoint() {
     let mut vm = harness::boot_busy_guest("");
-    let mut replica = clone_via_snapshot(&mut vm.machine);
+    let mut replica = copy_via_snapshot(&mut vm.machine);
     vm.machine.start_tracking();
     let until = vm.machine.icount().after(500_000);
     vm.run_until(|vm| vm.machine.icount() >= until);

@@ -23,7 +23,7 @@ pub enum SnapshotCommand {
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// The bandwidth limit in bytes per second [default: the workload's clone-bandwidth]
+        /// The bandwidth limit in bytes per second [default: the workload's join-bandwidth]
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
         /// The socket of the primary that has scheduled this snapshot

@@ -128,7 +128,7 @@ fn check_join_of_a_busy_volume(file_mib: u32, bandwidth: &str) {
     let cluster = Cluster::start(2);
     let program = compile_with_libc(cluster.directory(), "scribble", include_str!("scribble.c"));
     let volume = format!("--volume={}:/data,size={}M", path_in(cluster.directory(), "data.img"), 2 * file_mib + 64);
-    let bandwidth = format!("--clone-bandwidth={bandwidth}");
+    let bandwidth = format!("--join-bandwidth={bandwidth}");
     let args =
         ["--memory=32M", "--no-protect", &volume, &bandwidth, "--", &program.to_string_lossy(), &file_mib.to_string()];
     let port = start(&cluster, 7000, &args);

@@ -83,7 +83,7 @@ fn check_host_failures(cluster: &Cluster, rounds: u64, mut before_kill: impl FnM
 }
 
 #[test]
-fn vm_is_reprotected_after_each_host_failure() {
+fn vm_gets_a_new_backup_after_each_host_failure() {
     check_host_failures(&Cluster::start(3), rounds(3), || {});
 }
 

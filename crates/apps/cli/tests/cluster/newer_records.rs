@@ -33,12 +33,12 @@ fn rewrite(store: &mut Store, key: &str, change: impl Fn(&str) -> String) -> [St
 }
 
 fn with_next_format(record: &str) -> String {
-    record.replace(r#""format":6"#, r#""format":7"#)
+    record.replace(r#""format":7"#, r#""format":8"#)
 }
 
 fn wait_for_next_format(cluster: &Cluster) {
     for host in cluster.hosts() {
-        let list = || cluster.run(host, &["--json", "ls"]).ok().filter(|list| list.contains("has format 7"));
+        let list = || cluster.run(host, &["--json", "ls"]).ok().filter(|list| list.contains("has format 8"));
         eventually("the host has read the newer record", list);
     }
 }
@@ -52,7 +52,7 @@ fn newer_workload_keeps_its_record_its_volume_and_its_port() {
     let mut session = Session::open(1, port);
     let mut store = open_store(&cluster);
     let changes = [
-        (r#""format":6"#, r#""format":7"#, "has format 7"),
+        (r#""format":7"#, r#""format":8"#, "has format 8"),
         (r#""desired":"running""#, r#""desired":"new-variant""#, "a feature of a newer version"),
     ];
     for (current, newer, cause) in changes {

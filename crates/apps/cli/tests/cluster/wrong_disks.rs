@@ -62,7 +62,7 @@ fn verify(cluster: &Cluster) -> Option<String> {
 #[test]
 fn copy_is_recovered_after_a_power_failure_during_its_resync() {
     let cluster = Cluster::start(2);
-    let mut counter = Counter::start(&cluster, "--clone-bandwidth 2M");
+    let mut counter = Counter::start(&cluster, "--join-bandwidth 2M");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     counter.check(primary);
     let icount = cluster.status(primary).machine.icount;

@@ -164,7 +164,7 @@ pub fn blank_disk(dir: &Path, name: &str, bytes: u64) -> String {
     path_in(dir, name)
 }
 
-/// Creates a disk image with random content, so that the initial sync of a backup must send all of it.
+/// Creates a disk image with random content, so that the join of a backup must send all of it.
 pub fn disk_with_data(dir: &Path, name: &str, bytes: usize) -> String {
     let path = dir.join(name);
     let mut random = Random(9);

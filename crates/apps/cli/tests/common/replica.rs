@@ -1,7 +1,7 @@
 //! Helpers that start replicas without a daemon, and pair the replicas.
 //!
 //! Every workload is named `vm`. A replica is addressed by its *instance* name, the file stem of its control socket.
-//! The *initial sync* (`join` in the API) copies the primary's memory and disks to a new backup.
+//! A *join* copies the primary's memory and disks to a new backup.
 
 use super::*;
 use pollux_api::{LabelId, Launch, LaunchHost, LaunchRole, Spec, WorkloadClient};
@@ -97,13 +97,13 @@ impl HostConfig {
         (process, status.listen.expect("a waiting backup has an address"))
     }
 
-    /// Starts the primary `vm`, and begins the initial sync to the address `backup` without waiting for it. The guest
+    /// Starts the primary `vm`, and begins the join of the backup at `backup` without waiting for it. The guest
     /// runs only after the sync.
     pub fn start_primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
         let mut process =
             self.spawn_replica(dir, "vm", LaunchRole::Primary { await_backup: true, listen: None }, flags);
         wait_until_started(dir, "vm", &mut process, Role::Unprotected);
-        start_initial_sync(dir, "vm", backup);
+        start_join(dir, "vm", backup);
         process
     }
 }
@@ -160,29 +160,29 @@ pub fn wait_for_role(dir: &Path, instance: &str, role: Role) -> ReplicaStatus {
 }
 
 #[track_caller]
-pub fn start_initial_sync(dir: &Path, instance: &str, backup: &str) {
+pub fn start_join(dir: &Path, instance: &str, backup: &str) {
     request(dir, instance, ReplicaRequest::AddBackup { address: backup.into(), has_boot_files: false });
 }
 
-/// Waits until the initial sync that `instance` has started ends. Returns the cause if it failed.
+/// Waits until the join that `instance` has started ends. Returns the cause if it failed.
 #[track_caller]
-pub fn wait_for_initial_sync(dir: &Path, instance: &str) -> Result<(), String> {
+pub fn wait_for_join(dir: &Path, instance: &str) -> Result<(), String> {
     let is_done = |s: &ReplicaStatus| s.join.is_none() && (s.join_error.is_some() || s.role == Role::Primary);
-    wait_for(dir, instance, "the initial sync has ended", is_done).join_error.map_or(Ok(()), Err)
+    wait_for(dir, instance, "the join has ended", is_done).join_error.map_or(Ok(()), Err)
 }
 
 /// Syncs the backup at the address `backup` from `instance`, and waits for the result.
 #[track_caller]
 pub fn add_backup(dir: &Path, instance: &str, backup: &str) -> Result<(), String> {
-    start_initial_sync(dir, instance, backup);
-    wait_for_initial_sync(dir, instance)
+    start_join(dir, instance, backup);
+    wait_for_join(dir, instance)
 }
 
 /// Starts the instance `backup` with `flags`, and waits until it can take over from `primary`.
 #[track_caller]
 pub fn start_synced_backup(dir: &Path, primary: &str, backup: &str, flags: &[impl AsRef<str>]) -> Process {
     let (process, listen) = HostConfig::default().start_backup(dir, backup, flags);
-    add_backup(dir, primary, &listen).expect("the initial sync succeeds");
+    add_backup(dir, primary, &listen).expect("the join succeeds");
     wait_for_role(dir, backup, Role::Backup);
     process
 }
@@ -190,7 +190,7 @@ pub fn start_synced_backup(dir: &Path, primary: &str, backup: &str, flags: &[imp
 /// Waits until `vm` and `backup` are a pair.
 #[track_caller]
 pub fn wait_paired(dir: &Path) {
-    wait_for_initial_sync(dir, "vm").expect("the initial sync succeeds");
+    wait_for_join(dir, "vm").expect("the join succeeds");
     wait_for(dir, "backup", "the backup is replaying", |status| {
         status.role == Role::Backup && status.machine.icount > 0
     });
@@ -255,7 +255,7 @@ impl Pair {
         pair
     }
 
-    /// Starts a pair, and returns as soon as the initial sync has begun.
+    /// Starts a pair, and returns as soon as the join has begun.
     pub fn start_unsynced(options: &PairOptions) -> Self {
         let temp = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp.path().to_owned();

@@ -172,7 +172,7 @@ fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
         for round in 0..count {
             let name = format!("backup{round}");
             let (backup, listen) = host.start_backup(dir, &name, &test_case.flags(&name, LARGE_BYTES));
-            add_backup(dir, &primary, &listen).expect("the initial sync succeeds");
+            add_backup(dir, &primary, &listen).expect("the join succeeds");
             wait_for_role(dir, &name, Role::Backup);
             std::thread::sleep(Duration::from_micros(round * 7919 % 200_000));
             survivor.as_ref().unwrap_or(first).signal(Signal::KILL);

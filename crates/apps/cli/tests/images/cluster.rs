@@ -83,7 +83,7 @@ fn image_runs_protected_with_its_volume_signal_check_and_ports() {
 }
 
 #[test]
-fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
+fn join_sends_the_image_if_the_backup_has_a_damaged_copy() {
     let cluster = Cluster::start(2);
     let user = User::new();
     import_service(&user, "1");

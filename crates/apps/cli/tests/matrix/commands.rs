@@ -379,7 +379,7 @@ fn events(s: &mut TestWorkload<'_>) {
         Scenario::Fresh => "started",
         Scenario::Failover => "failed-over",
         Scenario::Switchover => "switched-over",
-        Scenario::Reprotection => "backup-lost",
+        Scenario::NewBackup => "backup-lost",
     };
     let events = || s.cluster.run_ok(s.hosts[2], &["--json", "events", "--until=0s"]);
     eventually(kind, || events().contains(&format!("\"{kind}\"")).then_some(()));

@@ -220,7 +220,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("protection.disk-timeout", 2, [Accepted(r#""9s""#); 2]),
     ("protection.digest-interval", 0, [Effect(r#""0s""#, |s| assert_eq!(s.status().log.digests_agreed, 0)); 2]),
     ("protection.on-net-loss", 0, [Accepted(r#""stay""#); 2]),
-    ("protection.clone-bandwidth", 0, [Accepted(r#""900M""#); 2]),
+    ("protection.join-bandwidth", 0, [Accepted(r#""900M""#); 2]),
     ("protection.prefer", 0, [Effect(r#"["host3", "host2"]"#, prefers_hosts); 2]),
     ("protection.on-term", 0, [Effect(r#""handover""#, hands_over); 2]),
     ("protection.on-term", 1, [Effect(r#""stop""#, stops_on_sigterm); 2]),

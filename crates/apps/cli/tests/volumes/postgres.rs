@@ -81,11 +81,11 @@ impl Database<'_> {
     /// Starts the replica `name` as the backup of `primary`. The copy may take longer than a test usually waits.
     fn try_join(&self, primary: &str, name: &str) -> Result<Process, String> {
         let (backup, address) = HostConfig::default().start_backup(self.dir, name, &self.flags(name));
-        start_initial_sync(self.dir, primary, &address);
+        start_join(self.dir, primary, &address);
         while status(self.dir, primary).expect("the primary runs").join.is_some() {
             std::thread::sleep(ms(20));
         }
-        wait_for_initial_sync(self.dir, primary)?;
+        wait_for_join(self.dir, primary)?;
         wait_for_role(self.dir, name, Role::Backup);
         Ok(backup)
     }
@@ -104,7 +104,7 @@ impl Database<'_> {
                 std::fs::remove_file(entry.path()).unwrap();
             }
         }
-        self.try_join(primary, name).expect("the initial sync into a new image succeeds")
+        self.try_join(primary, name).expect("the join into a new image succeeds")
     }
 
     /// Fills the volume, and returns how long the next start takes.
@@ -164,7 +164,7 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
         for (round, [old, new]) in [["vm", "other"], ["other", "vm"]].into_iter().cycle().take(failovers).enumerate() {
             let backup = match round {
                 0 => database.join_after_power_loss(old, new),
-                _ => database.try_join(old, new).expect("the initial sync succeeds"),
+                _ => database.try_join(old, new).expect("the join succeeds"),
             };
             database.wait_for_commits(100);
             std::mem::replace(&mut primary, backup).kill();

@@ -223,7 +223,7 @@ impl ReplicaProcess {
         Some(copy)
     }
 
-    /// Returns whether the disks are volumes, and a clone can judge each image that exists by its own label.
+    /// Returns whether the disks are volumes, and a join can judge each image that exists by its own label.
     pub(crate) fn has_only_labeled_volumes(&self, record: &WorkloadRecord) -> bool {
         for file in record.state.attached.iter().map(records::volume_file) {
             let image = self.directory().join(&file);
@@ -271,7 +271,7 @@ impl ReplicaProcess {
         Ok(())
     }
 
-    /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
+    /// Sets the disks aside with their labels, unless they are an incomplete join. Returns their new directory.
     pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
         let files = record.data_files();
         let copy = self.describe_old_copy(record);

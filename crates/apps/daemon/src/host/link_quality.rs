@@ -1,7 +1,7 @@
 //! Judges the path to one other host from the results of padded heartbeats. Performs no I/O.
 //!
 //! Only what the kernels do counts, so a busy peer causes no fault: its kernel acknowledges frames at once. A loss while
-//! the path's queues are full is congestion, such as a clone causes, and does not count either.
+//! the path's queues are full is congestion, such as a join causes, and does not count either.
 
 use pollux_cluster::LinkFault;
 use pollux_io::TcpStats;

@@ -15,7 +15,7 @@ use pollux_api::StoreFault;
 use pollux_api::{
     Error, ErrorCode, ExitRecord, Launch, LaunchRole, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths,
 };
-use pollux_cluster::{CloneProgress, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_cluster::{JoinProgress, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -352,7 +352,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
         Role::Backup => ReplicaState::Backup { generation },
         Role::Claiming | Role::Draining => ReplicaState::TakingOver { generation },
         Role::Unprotected | Role::Primary | Role::HandingOver => {
-            let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| CloneProgress {
+            let join = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| JoinProgress {
                 stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,
                 left_s: join.left_s,
@@ -362,7 +362,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
                 generation,
                 backups: status.backups.clone(),
                 slow_backups: status.slow_backups.clone(),
-                clone,
+                join,
                 failure: status.join_error.clone(),
             }
         }

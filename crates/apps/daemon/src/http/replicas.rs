@@ -35,7 +35,7 @@ routes! {
     get "/v1/workloads/{name}/logs" => get_logs,
 }
 
-/// Show the status of a replica, with its lag, output delay, clone progress and findings.
+/// Show the status of a replica, with its lag, output delay, join progress and findings.
 #[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus)))]
 async fn get_replica(State(app): State<App>, Path((name, side)): Path<(String, Side)>) -> Reply<ReplicaStatus> {
     app.run(move |handler| handler.replica_status(&name, side)).await.map(Json)

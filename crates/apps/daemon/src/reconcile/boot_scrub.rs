@@ -19,8 +19,8 @@ const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Occasion {
     Start(u64),
-    /// The next clone of this primary sends its own files.
-    FailedClone(u64),
+    /// The next join of this primary sends its own files.
+    FailedJoin(u64),
     Routine,
 }
 
@@ -83,8 +83,8 @@ impl BootScrub {
         if self.running.is_some() {
             return None;
         }
-        let has_failed_clone = matches!(report.state, ReplicaState::Primary { failure: Some(_), .. });
-        let urgent = start.map(Occasion::Start).or(has_failed_clone.then_some(Occasion::FailedClone(report.number)));
+        let has_failed_join = matches!(report.state, ReplicaState::Primary { failure: Some(_), .. });
+        let urgent = start.map(Occasion::Start).or(has_failed_join.then_some(Occasion::FailedJoin(report.number)));
         if urgent.is_some() && urgent != self.last {
             return urgent;
         }

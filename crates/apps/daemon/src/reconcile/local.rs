@@ -330,7 +330,7 @@ impl<S: Store> Daemon<S> {
                             tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
                         }
                     }
-                    // A clone waits for the boot files, but not for the logs that follow them.
+                    // A join waits for the boot files, but not for the logs that follow them.
                     shared.notify_replica_changed(&workload);
                 }
             };

@@ -107,7 +107,7 @@ impl<S: Store> Daemon<S> {
                 }
             }
             Step::RunWithoutBackup => call(&process, ReplicaRequest::RunWithoutBackup)?,
-            Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
+            Step::CancelJoin => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
             Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,

@@ -9,7 +9,7 @@ use crate::store::records::{self, Store};
 use crate::store::{events, volumes};
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{
-    Attachment, DiskVersion, Event, EventKind, HostName, ImageLocation, Integrity, MAX_CLONES_PER_HOST,
+    Attachment, DiskVersion, Event, EventKind, HostName, ImageLocation, Integrity, MAX_JOINS_PER_HOST,
     PlannedVolumeStep, VolumeKey, VolumeRecord, VolumeStep, WorkloadName,
 };
 use pollux_replica::ErrorExt;
@@ -287,7 +287,7 @@ impl<S: Store> Daemon<S> {
             }
             return Ok(());
         }
-        if self.volume_work.fetch_count() as u64 >= MAX_CLONES_PER_HOST {
+        if self.volume_work.fetch_count() as u64 >= MAX_JOINS_PER_HOST {
             return Ok(());
         }
         let old = copies.volumes().get(key).and_then(|local| local.images.first());

@@ -508,7 +508,7 @@ mod tests {
             slow_backups: Vec::new(),
             generation: 1,
             backups: vec!["b:1".into()],
-            clone: None,
+            join: None,
             failure: None,
         };
         for (name, state) in

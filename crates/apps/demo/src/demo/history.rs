@@ -41,11 +41,11 @@ pub struct Failover {
     pub resume_ms: f64,
     /// From the kill until the workload had a new backup.
     pub protected_ms: f64,
-    /// The longest pause of the guest during the initial sync of the new backup.
+    /// The longest pause of the guest during the join of the new backup.
     pub pause_ms: f64,
     /// The 99th percentile of those pauses.
     pub pause_p99_ms: f64,
-    /// The most CPU time that the initial sync used within one pause. For the rest of a pause, other processes had the
+    /// The most CPU time that the join used within one pause. For the rest of a pause, other processes had the
     /// CPU.
     pub copy_work_ms: f64,
     /// When the backup became the primary.
@@ -88,9 +88,9 @@ pub struct DemoReport {
     pub requests: usize,
     /// The median request latency.
     pub request_ms_p50: f64,
-    /// Requests per second while the workload was protected, and during the initial sync of a new backup.
+    /// Requests per second while the workload was protected, and during the join of a new backup.
     pub requests_per_s: [f64; 2],
-    /// The longest time between two replies while the workload was protected, and during the initial sync of a new
+    /// The longest time between two replies while the workload was protected, and during the join of a new
     /// backup.
     pub gap_ms: [f64; 2],
     /// The log's bandwidth until the first failover.
@@ -170,8 +170,8 @@ impl DemoReport {
         let end = exchanges.last().map_or(0, |last| last.replied_ns);
         let starts = [start].into_iter().chain(self.failovers.iter().map(|f| f.protected_ns));
         let protected = starts.zip(self.failovers.iter().map(|f| f.killed_ns).chain([end]));
-        let syncing = self.failovers.iter().map(|f| (f.live_ns, f.protected_ns));
-        [protected.collect::<Vec<_>>(), syncing.collect()].map(|spans| {
+        let joining = self.failovers.iter().map(|f| (f.live_ns, f.protected_ns));
+        [protected.collect::<Vec<_>>(), joining.collect()].map(|spans| {
             let replies_in = |(from, to): &(u64, u64)| {
                 let before = |at: u64| exchanges.partition_point(|e| e.replied_ns < at);
                 before(*to).saturating_sub(before(*from))
@@ -231,7 +231,7 @@ mod tests {
         assert!(report.faults.is_empty(), "{:?}", report.faults);
         assert_eq!((report.failovers[0].gap_ms, report.failovers[0].resume_ms), (40.0, 5.0));
         assert_eq!(report.gap_ms, [17.0, 10.0]);
-        // Three replies in 16 + 22 ms of protection, and one in the 10 ms of the initial sync.
+        // Three replies in 16 + 22 ms of protection, and one in the 10 ms of the join.
         assert_eq!(report.requests_per_s.map(f64::round), [79.0, 100.0]);
     }
 

@@ -18,8 +18,8 @@ const COLUMNS: [Column; 9] = [
     ("takeover", 9, |f| f.go_live_ms),
     ("reply", 8, |f| f.resume_ms),
     ("protected", 10, |f| f.protected_ms),
-    ("clone pause", 12, |f| f.pause_ms),
-    ("clone CPU", 10, |f| f.copy_work_ms),
+    ("join pause", 12, |f| f.pause_ms),
+    ("join CPU", 10, |f| f.copy_work_ms),
 ];
 
 /// Formats the result as a table.
@@ -29,10 +29,10 @@ pub fn render(report: &DemoReport) -> String {
     row("start to first reply", format!("{:.2} s", report.boot_s));
     row("requests", report.requests.to_string());
     row("latency, median", format!("{:.2} ms", report.request_ms_p50));
-    let [protected, syncing] = report.requests_per_s;
-    row("requests/s, protected / cloning", format!("{protected:.0} / {syncing:.0}"));
-    let [protected, syncing] = report.gap_ms;
-    row("longest gap, protected / cloning", format!("{protected:.1} / {syncing:.1} ms"));
+    let [protected, joining] = report.requests_per_s;
+    row("requests/s, protected / joining", format!("{protected:.0} / {joining:.0}"));
+    let [protected, joining] = report.gap_ms;
+    row("longest gap, protected / joining", format!("{protected:.1} / {joining:.1} ms"));
     row("log bandwidth", format!("{:.2} Mbit/s", report.log_mbit_s));
     row("backup lag, max", format!("{:.1} ms", report.lag_max_ms));
     let [p50, p99, max] = report.held_ms;

@@ -37,7 +37,7 @@ pub struct Protection {
     /// What the primary does if it loses the service network and the backup does not.
     pub on_net_loss: OnNetLoss,
     /// The most bytes per second that are sent to a joining backup. The default is no limit.
-    pub clone_bandwidth: Option<ByteSize>,
+    pub join_bandwidth: Option<ByteSize>,
 }
 
 impl Default for Protection {
@@ -56,7 +56,7 @@ impl Default for Protection {
             digest_interval: Interval::millis(1000),
             on_term: OnTerm::default(),
             on_net_loss: OnNetLoss::default(),
-            clone_bandwidth: None,
+            join_bandwidth: None,
         }
     }
 }

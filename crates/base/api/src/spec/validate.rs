@@ -301,8 +301,8 @@ impl Protection {
             format!("less than failure-timeout ({failure})"),
             "raise it, or leave it out",
         )?;
-        let is_positive = self.clone_bandwidth.is_none_or(|bandwidth| bandwidth.0 > 0);
-        ensure(is_positive, "protection.clone-bandwidth", "zero", "leave it out for no limit")
+        let is_positive = self.join_bandwidth.is_none_or(|bandwidth| bandwidth.0 > 0);
+        ensure(is_positive, "protection.join-bandwidth", "zero", "leave it out for no limit")
     }
 }
 

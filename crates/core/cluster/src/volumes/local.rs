@@ -47,7 +47,7 @@ pub struct LocalImage {
     pub location: ImageLocation,
     /// Whether a process may be using it. The other fields are then unknown.
     pub is_open: bool,
-    /// `None` if it has no data, because the first clone into it has not ended.
+    /// `None` if it has no data, because the first join into it has not ended.
     pub content: Option<VolumeContent>,
     /// The result of this daemon's last scrub.
     pub integrity: Integrity,

@@ -102,7 +102,7 @@ struct Preference {
     has_content: bool,
     is_usable: bool,
     is_attached: bool,
-    /// It has a dirty map, which makes the next clone cheap.
+    /// It has a dirty map, which makes the next join cheap.
     is_established: bool,
 }
 

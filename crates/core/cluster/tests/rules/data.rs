@@ -1,4 +1,4 @@
-//! The rules that keep the newest data. The simulation fails if a start or a clone loses an acknowledged write.
+//! The rules that keep the newest data. The simulation fails if a start or a join loses an acknowledged write.
 
 use super::*;
 
@@ -434,7 +434,7 @@ fn fail_over_and_back(cluster: &mut SimCluster, rounds: usize) {
 fn idle_copy_is_deleted_before_its_branch_is_forgotten() {
     let mut cluster = cluster_with_idle_copy();
     fail_over_and_back(&mut cluster, 3);
-    assert!(cluster.disk("c", "vm").is_some(), "a recent copy shortens the next clone");
+    assert!(cluster.disk("c", "vm").is_some(), "a recent copy shortens the next join");
     fail_over_and_back(&mut cluster, 7);
     cluster.member_mut("c").draining = false;
     cluster.kill_host("b");
@@ -474,7 +474,7 @@ fn idle_copy_stays_while_only_one_other_host_has_the_data() {
 }
 
 #[test]
-fn copy_that_a_clone_has_refused_to_overwrite_is_set_aside() {
+fn copy_that_a_join_has_refused_to_overwrite_is_set_aside() {
     let mut cluster = protected_cluster();
     cluster.member_mut("c").draining = true;
     cluster.kill_host("b");

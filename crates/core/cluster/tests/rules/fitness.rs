@@ -14,7 +14,7 @@ fn cluster_with_backups(backups: usize, hosts: &[&str]) -> SimCluster {
     cluster
 }
 
-fn clones(cluster: &SimCluster) -> usize {
+fn joins(cluster: &SimCluster) -> usize {
     cluster.steps.iter().filter(|(_, step)| matches!(step, Step::AddBackup { .. })).count()
 }
 
@@ -33,7 +33,7 @@ fn replicas_leave_a_faulty_host_and_do_not_return() {
             assert_eq!(cluster.workload("vm").runs, [], "{context}");
             cluster.steps.clear();
             cluster.run_for(120);
-            assert_eq!(clones(&cluster), 0, "{context}");
+            assert_eq!(joins(&cluster), 0, "{context}");
         }
     }
 }
@@ -80,7 +80,7 @@ fn limiting_backup_tries_each_host_once() {
         }
         cluster.run_for(1);
     }
-    assert_eq!((clones(&cluster), cluster.diagnose("vm").state), (2, State::Protected));
+    assert_eq!((joins(&cluster), cluster.diagnose("vm").state), (2, State::Protected));
     let backup = cluster.backup_host("vm").expect("find the backup");
     cluster.kill_host(&backup.0);
     cluster.run_for(8);

@@ -121,7 +121,7 @@ fn workload_gets_the_features_of_all_hosts_that_could_run_it() {
 }
 
 #[test]
-fn stalled_primary_keeps_the_backup_that_it_is_about_to_clone() {
+fn stalled_primary_keeps_the_backup_that_it_is_about_to_add() {
     let mut cluster = protected_cluster();
     cluster.kill_host("b");
     let is_waiting = |cluster: &SimCluster| {

@@ -1,4 +1,4 @@
-//! The rules for choosing hosts, and for the queue of clones.
+//! The rules for choosing hosts, and for the queue of joins.
 
 use super::*;
 
@@ -56,15 +56,15 @@ fn every_rejected_host_has_a_reason() {
 }
 
 #[test]
-fn clone_moves_on_when_its_target_dies_or_is_full() {
+fn join_moves_on_when_its_target_dies_or_is_full() {
     for is_full in [false, true] {
         let mut cluster = SimCluster::new(9, &[("a", None), ("b", None), ("c", None)]);
         cluster.create_workload("vm", "a");
-        let is_cloning = |cluster: &SimCluster| {
-            cluster.process(&host("a"), &workload_name("vm")).is_some_and(|process| process.clone.is_some())
+        let has_join = |cluster: &SimCluster| {
+            cluster.process(&host("a"), &workload_name("vm")).is_some_and(|process| process.join.is_some())
         };
-        assert!(cluster.run_until(SHORT_TIMEOUT, is_cloning));
-        // The clone hangs: the primary does not notice the failure.
+        assert!(cluster.run_until(SHORT_TIMEOUT, has_join));
+        // The join hangs: the primary does not notice the failure.
         cluster.process_mut(&host("b"), &workload_name("vm")).role =
             world::Role::Joining { primary: host("a"), until: u64::MAX };
         match is_full {
@@ -94,7 +94,7 @@ fn pending_backup_is_abandoned_when_the_primary_moves_into_its_rack() {
 }
 
 #[test]
-fn clone_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
+fn join_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
     for is_fetched in [true, false] {
         let mut cluster = protected_cluster();
         let directory = cluster.directory_mut("c", "vm");
@@ -122,14 +122,14 @@ fn backup_without_a_network_is_replaced() {
 }
 
 #[test]
-fn clones_are_queued_and_primaries_are_spread() {
+fn joins_are_queued_and_primaries_are_spread() {
     let mut cluster = SimCluster::new(13, &[("a", None), ("b", None), ("c", None)]);
     for workload in 0..24 {
         cluster.create_workload(&format!("vm{workload}"), "a");
     }
     let is_done = |cluster: &SimCluster| {
-        let clones = |host: &world::SimHost| host.processes.values().filter(|process| process.clone.is_some()).count();
-        assert!(cluster.hosts.values().all(|host| clones(host) as u64 <= MAX_CLONES_PER_HOST));
+        let joins = |host: &world::SimHost| host.processes.values().filter(|process| process.join.is_some()).count();
+        assert!(cluster.hosts.values().all(|host| joins(host) as u64 <= MAX_JOINS_PER_HOST));
         all_protected(cluster) && cluster.store.view.workloads.values().all(|workload| !workload.phase.awaits_backup())
     };
     assert!(cluster.run_until(Duration::from_secs(50), is_done), "{}", cluster.describe());

@@ -221,8 +221,8 @@ impl SimCluster {
                 generation,
                 backups: process.backups.iter().filter_map(address).collect(),
                 slow_backups: process.backups.iter().filter_map(slow_backup).collect(),
-                clone: process.clone.as_ref().map(|_| CloneProgress::default()),
-                failure: process.clone_failure.clone(),
+                join: process.join.as_ref().map(|_| JoinProgress::default()),
+                failure: process.join_failure.clone(),
             },
         };
         let network_fault = (sim_host.is_network_down && state.may_become_primary())
@@ -456,13 +456,13 @@ impl SimCluster {
             _ if primary.is_none() => {}
             Step::AddBackup { address, .. } => {
                 self.write_report(name, true);
-                self.start_clone(name, workload, host_of(&address));
+                self.start_join(name, workload, host_of(&address));
             }
             Step::RunWithoutBackup => self.process_mut(name, workload).awaits_backup = false,
-            Step::CancelClone => self.process_mut(name, workload).clone = None,
+            Step::CancelJoin => self.process_mut(name, workload).join = None,
             Step::RemoveBackup(address) => self.release_backups(name, workload, &[host_of(&address)]),
             Step::Unprotect => {
-                self.process_mut(name, workload).clone = None;
+                self.process_mut(name, workload).join = None;
                 self.release_backups(name, workload, &primary.expect("checked above").backups);
             }
             Step::SwitchOver(address)

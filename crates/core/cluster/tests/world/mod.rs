@@ -34,7 +34,7 @@ pub use stores::{BuiltInStore, Confirmation};
 pub use wrong_disks::{GenerationChange, HostSnapshot};
 
 pub const TICK: Duration = Duration::from_millis(100);
-/// The most ticks that a process takes to start, or a clone to complete.
+/// The most ticks that a process takes to start, or a join to complete.
 const MAX_DELAY_TICKS: u64 = 6;
 /// How long a heartbeat lasts, in ticks.
 pub const HEARTBEAT_TICKS: u64 = 30;
@@ -507,8 +507,8 @@ impl SimCluster {
     fn process_fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for process in self.hosts.values().flat_map(|sim_host| sim_host.processes.values()) {
-            let Process { number, role, generation, clone, .. } = process;
-            (number, std::mem::discriminant(role), generation, clone.is_some()).hash(&mut hasher);
+            let Process { number, role, generation, join, .. } = process;
+            (number, std::mem::discriminant(role), generation, join.is_some()).hash(&mut hasher);
         }
         hasher.finish()
     }

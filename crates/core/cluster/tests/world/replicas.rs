@@ -1,6 +1,6 @@
 //! A small model of the replica processes and their protocol.
 //!
-//! A *clone* or *join* is the initial sync of a new backup. A *claim* is a replica's attempt to become primary for the
+//! In a *join*, a new backup gets a copy of the running workload. A *claim* is a replica's attempt to become primary for the
 //! next generation (failover number).
 
 use super::*;
@@ -47,11 +47,11 @@ pub struct Process {
     pub is_start: bool,
     pub awaits_backup: bool,
     pub backups: Vec<HostName>,
-    /// The target of the clone.
-    pub clone: Option<HostName>,
+    /// The target of the join.
+    pub join: Option<HostName>,
     /// The tick until which it replays the log of its predecessor.
     pub replays_until: u64,
-    pub clone_failure: Option<String>,
+    pub join_failure: Option<String>,
     pub is_unhealthy: bool,
 }
 
@@ -66,9 +66,9 @@ impl Process {
             is_start: false,
             awaits_backup: false,
             backups: Default::default(),
-            clone: Default::default(),
+            join: Default::default(),
             replays_until: 0,
-            clone_failure: Default::default(),
+            join_failure: Default::default(),
             is_unhealthy: false,
         }
     }
@@ -136,7 +136,7 @@ impl SimCluster {
             Role::Starting { until } if until <= self.tick => self.process_mut(host, workload).role = Role::Waiting,
             Role::Starting { .. } | Role::Waiting | Role::Claiming => {}
             Role::Joining { primary, until } => {
-                let is_target = |peer: &Process| peer.clone.as_ref() == Some(host);
+                let is_target = |peer: &Process| peer.join.as_ref() == Some(host);
                 let cannot_write = is_disk_full || self.hosts[host].has_broken_disk();
                 if !self.peer(host, &primary, workload).is_some_and(is_target) || cannot_write && until <= self.tick {
                     self.kill_process(host, workload);
@@ -163,12 +163,12 @@ impl SimCluster {
         let role_of = |peer: &HostName| self.peer(host, peer, workload).map(|peer| &peer.role);
         let follows = |peer: &&HostName| matches!(role_of(peer), Some(Role::Backup { primary, .. }) if primary == host);
         let survivors: Vec<_> = process.backups.iter().filter(follows).cloned().collect();
-        let has_lost_target = process.clone.iter().any(|target| !matches!(role_of(target), Some(Role::Joining { .. })));
+        let has_lost_target = process.join.iter().any(|target| !matches!(role_of(target), Some(Role::Joining { .. })));
         let has_lost_backup = survivors.len() < process.backups.len();
         if has_lost_target {
             let process = self.process_mut(host, workload);
-            process.clone = None;
-            process.clone_failure = Some("the connection was lost".into());
+            process.join = None;
+            process.join_failure = Some("the connection was lost".into());
         }
         if has_lost_backup {
             let process = self.process_mut(host, workload);
@@ -366,27 +366,27 @@ impl SimCluster {
         self.claim(host, workload);
     }
 
-    pub(super) fn start_clone(&mut self, host: &HostName, workload: &WorkloadName, to: HostName) {
+    pub(super) fn start_join(&mut self, host: &HostName, workload: &WorkloadName, to: HostName) {
         let until = self.tick + 1 + self.random.below(MAX_DELAY_TICKS);
         let is_waiting = self.peer(host, &to, workload).is_some_and(|peer| peer.role == Role::Waiting);
         let process = self.process_mut(host, workload);
-        process.clone_failure = (!is_waiting).then(|| "the connection was refused".into());
-        if !is_waiting || process.clone.is_some() {
+        process.join_failure = (!is_waiting).then(|| "the connection was refused".into());
+        if !is_waiting || process.join.is_some() {
             return;
         }
         let disks = self.disk_names(host, workload);
         let volumes =
             |host: &HostName| self.hosts[host].directories[workload].attachments().iter().map(|volume| &volume.name);
         if !volumes(host).eq(volumes(&to)) {
-            self.process_mut(host, workload).clone_failure = Some("the backup has other disks".into());
+            self.process_mut(host, workload).join_failure = Some("the backup has other disks".into());
             return;
         }
         if let Some(refused) = disks.iter().find(|disk| !self.may_overwrite(host, &to, disk)) {
             self.disk_mut(&to, refused).copy.must_be_kept = true;
-            self.process_mut(host, workload).clone_failure = Some("cannot overwrite the disk".into());
+            self.process_mut(host, workload).join_failure = Some("cannot overwrite the disk".into());
             return;
         }
-        self.process_mut(host, workload).clone = Some(to.clone());
+        self.process_mut(host, workload).join = Some(to.clone());
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
         for name in &disks {
             let data = self.disk_mut(host, name).data;
@@ -434,7 +434,7 @@ impl SimCluster {
             return;
         }
         let primary = self.process_mut(primary_host, workload);
-        primary.clone = None;
+        primary.join = None;
         primary.awaits_backup = false;
         primary.backups.push(host.clone());
         assert!(primary.backups.len() <= 3, "{workload} has more backups than a primary supports");

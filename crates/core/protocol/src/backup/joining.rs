@@ -1,4 +1,4 @@
-//! The backup's side of a *join*: the initial sync in which a copy of a running workload catches up and becomes the
+//! The backup's side of a *join*, in which a copy of a running workload catches up and becomes the
 //! backup.
 //!
 //! Invariant: a joining backup never tries to become primary (never *claims*) before it receives [`Message::Joined`],

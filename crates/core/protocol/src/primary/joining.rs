@@ -1,4 +1,4 @@
-//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, beside its other backups.
+//! The primary's side of a *join*, which adds a backup to a running workload, beside its other backups.
 //!
 //! ```text
 //!  none ── snapshot at record S ──► buffering ── restored ──► sending log ── caught up ──► backup

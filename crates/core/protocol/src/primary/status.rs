@@ -67,7 +67,7 @@ impl Primary {
         }
     }
 
-    /// Returns the backups that receive the log, oldest first, excluding one whose initial sync is still in progress.
+    /// Returns the backups that receive the log, oldest first, excluding one whose join is still in progress.
     pub fn backups(&self) -> impl Iterator<Item = PeerId> {
         self.peers.iter().map(|peer| peer.id)
     }

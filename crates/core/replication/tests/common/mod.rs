@@ -401,7 +401,7 @@ pub(crate) fn backup_loop(machine: FakeMachine) -> Replicator<FakeMachine> {
     Replicator::Backup(Box::new(BackupLoop::new(machine, protocol, config)))
 }
 
-/// Returns a backup that is still in its initial sync.
+/// Returns a backup that is still in its join.
 pub(crate) fn joining_backup(machine: FakeMachine) -> Replicator<FakeMachine> {
     let config = test_config();
     let protocol = Backup::new_joining(config.protocol.clone(), GENERATION_1, HostTime(0), PEER, Lsn(0));

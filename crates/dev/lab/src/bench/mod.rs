@@ -61,8 +61,8 @@ enum Command {
     Volume(volume::VolumeArgs),
     /// Compare the cost of operations with the host's kernel, beside more and more objects (scaling.json, scaling.svg)
     Scaling(scaling::ScalingArgs),
-    /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
-    Reprotect {
+    /// Measure the time to a new backup, and the pauses during the copy (join.json)
+    Join {
         /// Run redis natively instead of in a VM
         #[arg(long)]
         native: bool,
@@ -142,7 +142,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Counts(args) => comparison::count(args, out),
         Command::Volume(args) => volume::run(args, out),
         Command::Scaling(args) => scaling::run(args, out),
-        Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
+        Command::Join { native, args } => services::bench_join(args, *native, out),
     }
 }
 

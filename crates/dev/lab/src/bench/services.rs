@@ -1,4 +1,4 @@
-//! `bench reprotect` measures the cost of adding a backup to a running redis. The VM is that of [`crate::papers`].
+//! `bench join` measures the cost of adding a backup to a running redis. The VM is that of [`crate::papers`].
 
 use super::series::Series;
 use crate::measure::clients;
@@ -25,7 +25,7 @@ pub struct ServiceArgs {
 }
 
 /// Gives a busy redis a new backup in each round, and measures what the copy costs its clients.
-pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
+pub fn bench_join(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
     let (root, image);
     let guest = if is_native {
         root = args.debian.build_rootfs(&["redis-server"], &[])?;
@@ -63,5 +63,5 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
         }
         vm.workload.set_protected(false)?;
     }
-    series.report(out, "reprotect")
+    series.report(out, "join")
 }

@@ -66,8 +66,8 @@ pub enum Fault {
     KillWithoutStore,
     /// All hosts are off, and etcd is restored from an earlier snapshot
     RestoreStore,
-    /// A backup is killed, and the host of its replacement loses power during the clone
-    CloneTarget,
+    /// A backup is killed, and the host of its replacement loses power during the join
+    JoinTarget,
     /// An operator's command without a fault. Other faults are sometimes combined with one too
     Command,
     /// A host fails for good and is removed, and an empty one with its name joins

@@ -15,8 +15,8 @@ use pollux_api::Role;
 use pollux_testbed::{HostNetwork, LocalCluster, Signal, Testbed, wait_until};
 use std::time::Duration;
 
-/// A clone that was not seen within this time has finished between two queries.
-const CLONE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A join that was not seen within this time has finished between two queries.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a restored etcd may take to accept a request.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest delays between the boots of two hosts. A long one lets a host act without the others.
@@ -107,7 +107,7 @@ impl Chaos<'_> {
                 self.kill_replica(target, any_replica)?;
             }
             Fault::RestoreStore => return self.power_off_for_restore(),
-            Fault::CloneTarget => self.power_off_clone_target(target)?,
+            Fault::JoinTarget => self.power_off_join_target(target)?,
             // The round has run their commands.
             Fault::Command
             | Fault::StopStart
@@ -161,13 +161,13 @@ impl Chaos<'_> {
         Ok(primaries)
     }
 
-    fn power_off_clone_target(&mut self, target: &Target) -> Result<()> {
+    fn power_off_join_target(&mut self, target: &Target) -> Result<()> {
         self.kill_replica(target, target.placement[1])?;
         let name = &self.deployment.clients[target.workload].name;
-        // A clone without its image has only a few MiB, and may end between two queries.
+        // A join without its image has only a few MiB, and may end between two queries.
         let sent_bytes = self.random.pick(&[0, 1, 1 << 20]);
-        let Ok(host) = self.deployment.wait_for_clone(name, sent_bytes, CLONE_TIMEOUT) else {
-            self.statistics.missed_clones += 1;
+        let Ok(host) = self.deployment.wait_for_join(name, sent_bytes, JOIN_TIMEOUT) else {
+            self.statistics.missed_joins += 1;
             return Ok(());
         };
         tracing::info!("  the target is {}", LocalCluster::host_name(host));

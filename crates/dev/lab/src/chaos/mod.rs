@@ -83,8 +83,8 @@ struct Statistics {
     /// The procedures during which a host has lost power.
     interrupted_procedures: u64,
     manual_recoveries: u64,
-    /// The rounds in which no clone was seen, so that only the backup was killed.
-    missed_clones: u64,
+    /// The rounds in which no join was seen, so that only the backup was killed.
+    missed_joins: u64,
     /// The operations whose linearizability was checked.
     operations: usize,
     /// The keys for which that check has reached its limit of states.
@@ -191,7 +191,7 @@ impl Chaos<'_> {
             "interrupted_procedures": statistics.interrupted_procedures,
             "manual_recoveries": statistics.manual_recoveries,
             "resources": resources.samples,
-            "missed_clones": statistics.missed_clones,
+            "missed_joins": statistics.missed_joins,
             "linearizability": { "operations": statistics.operations, "undecided_keys": statistics.undecided_keys },
         });
         for (fault, times) in statistics.repair_to_protected {

@@ -194,8 +194,8 @@ impl Deployment {
         testbed.power_off(hosts)
     }
 
-    /// Waits until a clone of workload `name` has sent `bytes` of the machine, and returns the target's host.
-    pub fn wait_for_clone(&self, name: &str, bytes: u64, timeout: Duration) -> Result<usize> {
+    /// Waits until a join of workload `name` has sent `bytes` of the machine, and returns the target's host.
+    pub fn wait_for_join(&self, name: &str, bytes: u64, timeout: Duration) -> Result<usize> {
         let target = || {
             let join = self.testbed.replicas(name).into_iter().find_map(|(_, status)| status.join)?;
             if join.sent_bytes < bytes {
@@ -203,7 +203,7 @@ impl Deployment {
             }
             self.replica_hosts().find(|host| join.backup.starts_with(&format!("{}:", HostNetwork::cluster_ip(*host))))
         };
-        wait_until(timeout, || Ok(target())).context("no clone has started")
+        wait_until(timeout, || Ok(target())).context("no join has started")
     }
 
     /// The number of connections that have ended, of all clients. Fails if a response was wrong.

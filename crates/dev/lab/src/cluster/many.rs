@@ -20,7 +20,7 @@ const MAX_UNPROTECTED: Duration = Duration::from_secs(30);
 const CLIENT_PAUSE: Duration = Duration::from_millis(100);
 /// How long the experiment waits for a figure that is beyond its limit.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Listing the workloads competes with the clones for the CPUs.
+/// Listing the workloads competes with the joins for the CPUs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]

@@ -42,8 +42,8 @@ enum Case {
     Follower,
     /// The leader of etcd
     Leader,
-    /// The first target of the clone, which is limited to 32 MiB/s. There are four hosts, and etcd runs on none
-    CloneTarget,
+    /// The first target of the join, which is limited to 32 MiB/s. There are four hosts, and etcd runs on none
+    JoinTarget,
 }
 
 /// Measurements of the first workload of a deployment.
@@ -135,7 +135,7 @@ fn move_leader(testbed: &Testbed, to: usize) -> Result<()> {
 
 pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<Report> {
     let plan = match args.case {
-        Case::CloneTarget => redis_plan(4, StoreChoice::SingleEtcd, &["--clone-bandwidth=32M"])?,
+        Case::JoinTarget => redis_plan(4, StoreChoice::SingleEtcd, &["--join-bandwidth=32M"])?,
         Case::Follower | Case::Leader => redis_plan(3, StoreChoice::Etcd, &[])?,
     };
     Deployment::run(plan, |deployment| {
@@ -147,15 +147,15 @@ pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<Report> {
             match args.case {
                 Case::Follower => move_leader(testbed, (primary + 1 + random.below(2) as usize) % 3)?,
                 Case::Leader => move_leader(testbed, primary)?,
-                Case::CloneTarget => {}
+                Case::JoinTarget => {}
             }
             if prepare(deployment, &mut random)?[0] != primary {
                 continue;
             }
             samples.measure(deployment, || {
                 testbed.power_off(&[primary])?;
-                if args.case == Case::CloneTarget {
-                    let target = deployment.wait_for_clone(&workloads[0].name, 1, OUTAGE_TIMEOUT)?;
+                if args.case == Case::JoinTarget {
+                    let target = deployment.wait_for_join(&workloads[0].name, 1, OUTAGE_TIMEOUT)?;
                     testbed.power_off(&[target])?;
                 }
                 Ok(())

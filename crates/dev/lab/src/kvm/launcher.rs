@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// Time allowed for a backup's initial sync, which may copy the whole disk.
-const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time allowed for a backup's join, which may copy the whole disk.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The address of a backup on this host.
 pub const LOOPBACK: &str = "127.0.0.1:0";
 /// The file in the directory of a [`Launcher`] to which its replicas attach their NICs.
@@ -77,7 +77,7 @@ impl Launcher {
     pub fn add_backup(&self, primary: &str, address: &str) -> Result<ReplicaStatus> {
         let primary = self.replica(primary);
         primary.call(ReplicaRequest::AddBackup { address: address.into(), has_boot_files: false })?;
-        let result = wait_until(INITIAL_SYNC_TIMEOUT, || match primary.status()? {
+        let result = wait_until(JOIN_TIMEOUT, || match primary.status()? {
             ReplicaStatus { join_error: Some(cause), .. } => bail!(cause),
             status => Ok((status.role == Role::Primary).then_some(status)),
         });

@@ -55,7 +55,7 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
         }
     }
     for round in 1..=args.failovers {
-        step(&format!("kill -9 and re-protection {round}"), || pair.fail_over(&mut client))?;
+        step(&format!("kill -9 and join {round}"), || pair.fail_over(&mut client))?;
     }
     println!("{} writes on one connection, all consistent; longest wait {:.2?}", client.writes, client.longest_wait);
     step("console", || pair.type_line("echo $(nproc) CPUs", "2 CPUs"))?;

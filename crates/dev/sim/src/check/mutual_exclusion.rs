@@ -76,12 +76,12 @@ impl ExclusionChecker {
     }
 
     /// Checks a host's attempt to become primary. A backup may try only if it has received a message from its primary
-    /// (otherwise the VM may never have run), has finished its initial sync, and has not been dismissed by its primary.
+    /// (otherwise the VM may never have run), has finished its join, and has not been dismissed by its primary.
     pub(crate) fn handle_claim(host: HostId, is_backup: bool, history: &ProcessHistory) -> Result<(), Failure> {
         let (property, description) = match history {
             _ if !is_backup => return Ok(()),
             ProcessHistory { is_joining: true, joined_at: None, .. } => {
-                (NO_CLAIM_BEFORE_JOIN, "but has not finished its initial sync")
+                (NO_CLAIM_BEFORE_JOIN, "but has not finished its join")
             }
             ProcessHistory { was_dismissed: true, .. } => (NO_CLAIM_AFTER_RELEASE, "but its primary has dismissed it"),
             ProcessHistory { first_message_at: None, .. } => {

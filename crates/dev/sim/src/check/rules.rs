@@ -13,9 +13,8 @@ pub(crate) const READY_AFTER_ATTACH: &str = "a backup attaches all devices befor
 pub(crate) const IDENTICAL_MACHINES: &str = "a VM runs only with an identical backup machine";
 pub(crate) const RESTART_AFTER_EXIT: &str = "a VM can be restarted after it exits";
 pub(crate) const RETIRE_OWN_GENERATION: &str = "a process retires only its own generation";
-pub(crate) const NO_CLAIM_BEFORE_JOIN: &str =
-    "a backup does not try to become primary before its initial sync is complete";
-pub(crate) const JOIN_HOLDS_NO_OUTPUT: &str = "a backup's initial sync delays no output";
+pub(crate) const NO_CLAIM_BEFORE_JOIN: &str = "a backup does not try to become primary before its join is complete";
+pub(crate) const JOIN_HOLDS_NO_OUTPUT: &str = "a backup's join delays no output";
 pub(crate) const SINGLE_JOIN: &str = "only one backup syncs at a time";
 pub(crate) const NO_CLAIM_AFTER_RELEASE: &str = "a dismissed backup does not try to become primary";
 /// Applies to a replicated disk that is copied while the VM runs.

@@ -35,7 +35,7 @@ pub(crate) struct HaltedReplica<'a> {
     pub(crate) history: &'a ProcessHistory,
     /// The replica received a message before the loop iteration in which it halted.
     pub(crate) has_received_message: bool,
-    /// The replica received `Joined`, which ends its initial sync, before that iteration.
+    /// The replica received `Joined`, which ends its join, before that iteration.
     pub(crate) has_joined: bool,
     /// The replica won the newest generation.
     pub(crate) is_holder: bool,

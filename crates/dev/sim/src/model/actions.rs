@@ -1,7 +1,7 @@
 //! Enumerates the enabled actions of the protocol model: every normal step and every fault that the bounds still allow.
 //!
 //! `step` applies them. A *claim* is a replica's request to the arbiter (the store's primary-election interface) to
-//! become primary. A *join* is the initial sync of a new backup from a running VM.
+//! become primary. A *join* copies a running workload to a new backup from a running VM.
 
 use super::state::{DownReason, ModelState, ProcessState};
 use super::stub_machine::SLICE_STEPS;

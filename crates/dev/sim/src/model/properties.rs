@@ -187,7 +187,7 @@ impl ModelState {
         {
             return Ok(());
         }
-        // A backup that misses `Joined` never completes its initial sync. Real links do not lose one message and
+        // A backup that misses `Joined` never completes its join. Real links do not lose one message and
         // deliver the next.
         if self
             .hosts

@@ -236,7 +236,7 @@ pub enum Failure {
     IneligibleWinner(Holder),
     /// A primary without a backup held back an output or made a claim.
     UnprotectedPrimaryWaited,
-    /// A second backup started its initial sync while another one was in progress.
+    /// A second backup started its join while another one was in progress.
     ConcurrentJoins,
     /// A dismissed backup submitted a claim.
     ClaimedAfterDismissal,

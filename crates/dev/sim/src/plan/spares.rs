@@ -1,5 +1,5 @@
 //! Generates plans with spare hosts, in which the running VM gets a new backup after each failure. Faults target roles
-//! instead of fixed hosts, so crashes can recur and can interrupt a new backup's initial sync (join).
+//! instead of fixed hosts, so crashes can recur and can interrupt a new backup's join.
 
 use super::{MS, Pair, Plan, US, random_drift, random_speed};
 use crate::fault::{BACKUP_HOST, Fault, FaultKind, OperatorCommand, PRIMARY_HOST, TimeBase};

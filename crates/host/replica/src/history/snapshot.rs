@@ -7,7 +7,7 @@ use crate::control::termination::Cancellation;
 use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup};
 use crate::join::receiver::Receiver;
-use crate::join::reprotect::SNAPSHOT_RECEIVED;
+use crate::join::sender::SNAPSHOT_RECEIVED;
 use crate::machine::AnyMachine;
 use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, checksum};
 use anyhow::{Context, Result, bail, ensure};
@@ -54,7 +54,7 @@ pub struct SnapshotOptions {
     pub listen: IpAddr,
     /// Must admit the primary's host.
     pub policy: Policy,
-    /// The bandwidth limit in bytes per second. The default is the workload's `clone-bandwidth`.
+    /// The bandwidth limit in bytes per second. The default is the workload's `join-bandwidth`.
     pub bandwidth: Option<ByteSize>,
 }
 

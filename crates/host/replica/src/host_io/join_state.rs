@@ -1,5 +1,5 @@
 //! The shared state of a join: copying the running workload to a new backup or to a snapshot. The guest's thread, the
-//! `reprotect` thread and the API server share it.
+//! sender thread and the API server share it.
 
 use crate::election::probe::StoreProbe;
 use pollux_arbiter::Secret;
@@ -15,7 +15,7 @@ pub(crate) struct JoinRequest {
     pub(crate) address: String,
     /// Whether the receiver has the files from which this run has started.
     pub(crate) has_boot_files: bool,
-    /// Overrides `clone-bandwidth`.
+    /// Overrides `join-bandwidth`.
     pub(crate) bytes_per_s: Option<u64>,
     /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.
     pub(crate) snapshot_secret: Option<Secret>,

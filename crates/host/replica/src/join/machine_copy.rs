@@ -2,7 +2,7 @@
 //! between iterations of the replication loop.
 //!
 //! ```text
-//!  reprotect thread                              guest's thread
+//!  sender thread                                 guest's thread
 //!     CopyRequest::Start ─────────────────────►  begins a snapshot of the machine and its disks
 //!     ◄── SnapshotStarted, Size, Bytes, End      reads a few pages per iteration
 //!     CopyRequest::SnapshotDisks ─────────────►  only now begins that of the disks, for a backup with `remus`
@@ -10,13 +10,13 @@
 //! ```
 //!
 //! A guest in a process of its own can make an iteration last many milliseconds, so a few pages per iteration would take
-//! minutes. The reprotect thread therefore reads such a snapshot itself. Only the guest's thread sends `End`, which
+//! minutes. The sender thread therefore reads such a snapshot itself. Only the guest's thread sends `End`, which
 //! confirms that the machine has kept the snapshot for that long.
 //!
 //! Invariants: the workload never waits for the consumer, the queue is bounded, and a cancelled copy releases all its
 //! resources.
 //!
-//! [`crate::join::reprotect`] transmits the copy, and the machine implements the copy-on-write snapshot.
+//! [`crate::join::sender`] transmits the copy, and the machine implements the copy-on-write snapshot.
 
 use crate::host_io::SystemIo;
 use crate::host_io::join_state::NewBackup;

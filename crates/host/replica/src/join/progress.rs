@@ -1,4 +1,4 @@
-//! Connects the two measurements of a join. The `reprotect` thread measures the copy, and the protocol measures the log.
+//! Connects the two measurements of a join. The sender thread measures the copy, and the protocol measures the log.
 
 use crate::machine::AnyMachine;
 use pollux_api::{JoinProgress, JoinStage};

@@ -15,7 +15,7 @@ use crate::host_io::join_state::JoinRequest;
 use crate::host_settings::HostSettings;
 use crate::inspect::Inspector;
 use crate::join::machine_copy::{CopyHandle, MachineCopier};
-use crate::join::reprotect::{self, Identity};
+use crate::join::sender::{self, Identity};
 use crate::machine::{self, AnyMachine};
 use crate::orbit::Orbits;
 use crate::publish::EmbeddedSwitch;
@@ -135,7 +135,7 @@ impl ReplicaContext {
         let requests = self.join_requests.take().context("joins are already being accepted")?;
         let copy_handle = self.copy_handle.clone();
         let policy = self.host.policy.clone();
-        Ok(reprotect::spawn(&self.io, identity, machine.layout(), requests, copy_handle, policy)?)
+        Ok(sender::spawn(&self.io, identity, machine.layout(), requests, copy_handle, policy)?)
     }
 
     /// Runs the replication loop until it finishes. Returns its outcome, and the exit status for the process.

@@ -123,7 +123,7 @@ impl Hint for ResyncError {
                 Some("free up as much space as the changed data needs; the old copy stays until then".into())
             }
             Self::MustKeep { .. } => Some("a cluster sets the image aside, and tries again".into()),
-            Self::TooSlow { .. } => Some("increase clone-bandwidth, or retry when the guest writes less".into()),
+            Self::TooSlow { .. } => Some("increase join-bandwidth, or retry when the guest writes less".into()),
             Self::DiskLabel(error) => error.hint(),
             _ => None,
         }

@@ -242,7 +242,7 @@ impl Clients<'_> {
                 ensure!(client.is_running(), "the client `{script}` has failed");
                 Measurement::new(bytes as f64 / f64::from(1 << 20), f64::NAN)
             }
-            Load::Reprotect => {
+            Load::Join => {
                 self.server.protect()?;
                 Measurement::new(start.elapsed().as_secs_f64(), f64::NAN)
             }
@@ -316,7 +316,7 @@ impl Clients<'_> {
                 self.exchange(request)?;
                 0
             }
-            Load::Idle | Load::Reprotect => {
+            Load::Idle | Load::Join => {
                 std::thread::sleep(self.duration);
                 0
             }

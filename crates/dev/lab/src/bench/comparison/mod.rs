@@ -97,7 +97,7 @@ impl System {
     fn applies_to(self, row: &Row) -> bool {
         match self {
             Self::Alone if row.round_trip_us > 0 => false,
-            Self::Linux | Self::Alone => !matches!(row.load, Load::Reprotect),
+            Self::Linux | Self::Alone => !matches!(row.load, Load::Join),
             Self::Protected => true,
             Self::Relay | Self::Acknowledged => row.is_speed(),
         }
@@ -116,7 +116,7 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> Result<String> {
 
 /// Measures `rows` in turn on one server, and returns a sample for each.
 fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &Environment) -> Result<Vec<Sample>> {
-    let start_as = if matches!(rows[0].load, Load::Reprotect) { System::Alone } else { system };
+    let start_as = if matches!(rows[0].load, Load::Join) { System::Alone } else { system };
     let mut server = Server::start(rows[0], start_as, &pollux_demo::processes::binary()?, environment)?;
     let mut clients =
         Clients { server: &mut server, root: &environment.roots.debian, duration: args.duration.0, loaded_s: 0 };

@@ -263,7 +263,7 @@ pub enum Load {
     /// The CPU use without clients, in percent of a core, of the busier replica.
     Idle,
     /// The seconds that it takes to add a backup.
-    Reprotect,
+    Join,
     /// The seconds from a second start, for which the hosts have the image, to the first response.
     Start,
     /// The MiB of the program or of its primary, while this script runs.
@@ -335,7 +335,7 @@ impl Row {
     }
 }
 
-use Load::{Clients, Fixed, Idle, Latency, Memory, Paced, Reprotect, Script, Start, Ticks, Timed};
+use Load::{Clients, Fixed, Idle, Join, Latency, Memory, Paced, Script, Start, Ticks, Timed};
 
 const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p $PORT -q -t set -d 60000 -n 1 -c 1";
 const INSERTS: &str = "seq -f 'insert into t (v) values (%.0f);' $N | sql";
@@ -395,7 +395,7 @@ pub const ROWS: &[Row] = &[
     row("memory-postgres", "memory of PostgreSQL, MiB", &POSTGRES, Memory("pgbench -S")),
     row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle),
     Row { background: "mail -s 4 -m 100000000",
-        ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect) },
+        ..row("join", "new backup for Postfix under full load, s", &POSTFIX, Join) },
     on_two_cpus(row("cpus-xz", "2 CPUs: `xz -T2`, per 256 KiB", &XZ, Script("job xz"))),
     on_two_cpus(row("cpus-query", "2 CPUs: a parallel PostgreSQL query", &POSTGRES, Script(PARALLEL_QUERIES))),
     on_two_cpus(row("cpus-make", "2 CPUs: `make -j2`, per file", &MAKE, Script("job make"))),

@@ -86,7 +86,7 @@ pub(crate) fn spawn(
             worker.serve(&request);
         }
     };
-    std::thread::Builder::new().name("reprotect".into()).spawn(serve).map(drop)
+    std::thread::Builder::new().name("join-sender".into()).spawn(serve).map(drop)
 }
 
 struct Worker {
@@ -173,8 +173,7 @@ impl Worker {
         let backup = (!for_snapshot).then(|| NewBackup { id, address: address.clone() });
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
         let mut host = Handshake { policy: &self.policy, address, copy_handle, stop, backup, connect_error: None };
-        let throttle =
-            Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
+        let throttle = Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.join_bandwidth.map(|size| size.0)));
         let receiver = CopyReceiver { is_backup: !for_snapshot, has_boot_files: *has_boot_files };
         let source =
             &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, receiver, snapshot: None };
