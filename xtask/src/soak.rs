@@ -99,7 +99,7 @@ const STEPS: &[Step] = &[
     ("mutants-model", "cargo xtask mutants model"),
     ("mutants-sim", "cargo xtask mutants sim"),
     ("mutants-reconciler", "cargo xtask mutants reconciler"),
-    ("mutants-other", "cargo xtask mutants protocol starts rules replica"),
+    ("mutants-other", "cargo xtask mutants protocol starts rules replication"),
     ("mutants-remus", "cargo xtask mutants remus-model remus-sim remus-join-sim"),
     // Without a list, the script runs every target.
     ("fuzz", "SEED=$SEED .ci/fuzz 20"),
