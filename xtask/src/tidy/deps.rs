@@ -1,61 +1,42 @@
-//! Rule: `docs/internals/dependencies.md` has exactly one row per external dependency, with the crates that
-//! use it, and every dependency in a manifest is used by the crate's sources.
+//! Rule: `docs/internals/dependencies.md` has exactly one row per external dependency, and every dependency in a
+//! manifest is used by the crate's sources.
 
 use super::graph::{Metadata, short_name};
 use super::{Problems, Source};
 use anyhow::{Context, Result};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 const PAGE: &str = "docs/internals/dependencies.md";
 /// Has no items. A dependency on it only makes Cargo compile it first.
 const BUILD_GUARD: &str = "pollux_linux_only";
 
-/// Finds missing, wrong and stale rows, and unused dependencies.
+/// Finds missing and stale rows, and unused dependencies.
 pub(crate) fn check(metadata: &Metadata, sources: &[Source], manifest: &str, page: &str) -> Result<Problems> {
     let manifest: toml::Table = toml::from_str(manifest).context("Cargo.toml")?;
     let workspace = manifest.get("workspace").and_then(|w| w.get("dependencies")).and_then(|d| d.as_table());
     let is_external = |(_, value): &(&String, &toml::Value)| value.get("path").is_none();
     let declared: BTreeSet<&str> =
         workspace.into_iter().flatten().filter(is_external).map(|(name, _)| name.as_str()).collect();
-    let used = dependency_users(metadata);
-    let documented_rows: BTreeMap<&str, &str> = page.lines().filter_map(parse_row).collect();
+    let dependencies = metadata.packages.iter().flat_map(|package| &package.dependencies);
+    let external = dependencies.filter(|dependency| dependency.source.is_some());
+    let used: BTreeSet<&str> = external.map(|dependency| dependency.name.as_str()).collect();
+    let documented: BTreeSet<&str> = page.lines().filter_map(parse_row).collect();
     let mut problems = unused_dependencies(metadata, sources);
-    for name in used.keys().chain(&declared).collect::<BTreeSet<_>>() {
-        if !documented_rows.contains_key(name) {
+    for name in used.union(&declared) {
+        if !documented.contains(name) {
             problems.push(format!(
                 "{PAGE}: {name} has no row; give its purpose, the reason for the choice, its \
                  licence and its maintenance status"
             ));
         }
     }
-    for (name, documented) in &documented_rows {
-        match used.get(name) {
-            None => problems.push(format!("{PAGE}: {name} is no longer a dependency; remove its row")),
-            Some(crates) if crates != documented => {
-                problems.push(format!("{PAGE}: {name} is used in {crates:?}, but the row says {documented:?}"));
-            }
-            Some(_) => {}
-        }
+    for name in documented.difference(&used) {
+        problems.push(format!("{PAGE}: {name} is no longer a dependency; remove its row"));
     }
-    for name in declared.iter().filter(|name| !used.contains_key(*name)) {
+    for name in declared.difference(&used) {
         problems.push(format!("Cargo.toml: no crate uses the workspace dependency {name}; remove it"));
     }
     Ok(problems)
-}
-
-/// Returns the crates that use each external dependency, in the page's notation: `*` marks a dev-dependency.
-fn dependency_users(metadata: &Metadata) -> BTreeMap<&str, String> {
-    let mut used: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
-    for package in &metadata.packages {
-        for dependency in package.dependencies.iter().filter(|d| d.source.is_some()) {
-            let crates = used.entry(&dependency.name).or_default();
-            *crates.entry(short_name(&package.name)).or_default() |= dependency.kind.as_deref() != Some("dev");
-        }
-    }
-    let format_user = |(name, is_normal): (&str, bool)| format!("{name}{}", if is_normal { "" } else { "*" });
-    used.into_iter()
-        .map(|(name, crates)| (name, crates.into_iter().map(format_user).collect::<Vec<_>>().join(" ")))
-        .collect()
 }
 
 /// Finds dependencies that no source file of their crate mentions.
@@ -92,11 +73,9 @@ fn has_word(text: &str, word: &str) -> bool {
     })
 }
 
-/// Parses a table row into the dependency's name and its users.
-fn parse_row(line: &str) -> Option<(&str, &str)> {
-    let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;
-    let (users, _) = rest.trim_start().strip_prefix('|')?.split_once('|')?;
-    Some((name, users.trim()))
+/// Returns the name of the dependency in a table row.
+fn parse_row(line: &str) -> Option<&str> {
+    Some(line.strip_prefix("| `")?.split_once('`')?.0)
 }
 
 #[cfg(test)]
@@ -124,7 +103,7 @@ mod tests {
     fn missing_and_stale_rows_are_found() {
         let metadata = metadata(&[("crc", None), ("stray", None)]);
         let manifest = "[workspace.dependencies]\ncrc = '3'\nidle = '1'\npollux-types = { path = 'v' }";
-        let page = "| `crc` | codec | checksums |\n| `gone` | codec | nothing |\n";
+        let page = "| `crc` | checksums |\n| `gone` | nothing |\n";
         let found = check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("run the check");
         let count_mentions = |name: &str| found.iter().filter(|problem| problem.contains(name)).count();
         // `stray` has no row, `idle` has no row and no user, and `gone` has a row but no user.
@@ -136,15 +115,11 @@ mod tests {
     }
 
     #[test]
-    fn unused_dependency_and_wrong_users_are_found() {
+    fn unused_dependency_is_found() {
         let metadata = metadata(&[("signal-hook", None), ("proptest", Some("dev"))]);
-        let found = |text: &str, users: [&str; 2]| {
-            let page = format!("| `signal-hook` | {} | x |\n| `proptest` | {} | x |\n", users[0], users[1]);
-            check(&metadata, &[source(text)], "", &page).expect("run the check")
-        };
-        let text = "fn f() { signal_hook::flag(); proptest::run(); }";
-        assert_eq!(found(text, ["codec", "codec*"]), [""; 0]);
-        assert_eq!(found(text, ["codec host", "codec"]).len(), 2);
-        assert_eq!(found("fn f() { signal_hooks(); proptest::run(); }", ["codec", "codec*"]).len(), 1);
+        let page = "| `signal-hook` | x |\n| `proptest` | x |\n";
+        let found = |text: &str| check(&metadata, &[source(text)], "", page).expect("run the check");
+        assert_eq!(found("fn f() { signal_hook::flag(); proptest::run(); }"), [""; 0]);
+        assert_eq!(found("fn f() { signal_hooks(); proptest::run(); }").len(), 1);
     }
 }

@@ -1,5 +1,4 @@
-//! Rule: the dependencies between the workspace's crates are exactly the edges that
-//! `docs/internals/layout.md` lists, and no crate depends on one in a higher layer.
+//! Rule: no crate depends on one in a higher layer.
 //!
 //! Dev-dependencies are not restricted.
 
@@ -9,8 +8,6 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
-/// The page that lists the edges.
-const PAGE: &str = "docs/internals/layout.md";
 /// Crates that are not part of the product, and may depend on any crate.
 const EXEMPT: [&str; 2] = ["tests", "xtask"];
 
@@ -19,7 +16,7 @@ const WORKSPACE_HACK: &str = "pollux-workspace-hack";
 /// The directories below `crates/`, from the lowest layer to the highest.
 const LAYERS: [&str; 8] = ["core", "base", "native", "vm", "observe", "host", "apps", "dev"];
 
-/// For each crate or module, those that it depends on.
+/// For each module, those that it depends on.
 pub(super) type Edges = BTreeMap<String, BTreeSet<String>>;
 
 /// The relevant part of the output of `cargo metadata`.
@@ -63,35 +60,6 @@ pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
     Ok(metadata)
 }
 
-/// Finds undocumented edges, stale edges and cycles.
-pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
-    let documented = parse_edges(page)?;
-    let mut problems = Problems::new();
-    if let Some(cycle) = find_cycle(&documented) {
-        problems.push(format!("{PAGE}: the graph has a cycle: {}", cycle.join(" -> ")));
-    }
-    let mut missing = documented.clone();
-    for package in metadata.packages.iter().filter(|p| !EXEMPT.contains(&short_name(&p.name))) {
-        let from = short_name(&package.name);
-        let Some(allowed) = documented.get(from) else {
-            problems.push(format!("{PAGE}: the crate {from} is not in the graph; add it"));
-            continue;
-        };
-        let is_internal = |d: &&Dependency| d.source.is_none() && d.kind.as_deref() != Some("dev");
-        let actual: BTreeSet<_> =
-            package.dependencies.iter().filter(is_internal).map(|d| short_name(&d.name).to_owned()).collect();
-        for to in actual.difference(allowed) {
-            problems.push(format!("crates: {from} must not depend on {to}: {PAGE} has no such edge"));
-        }
-        for to in allowed.difference(&actual) {
-            problems.push(format!("{PAGE}: {from} -> {to} is listed, but the manifest has no such dependency"));
-        }
-        missing.remove(from);
-    }
-    problems.extend(missing.keys().map(|name| format!("{PAGE}: there is no crate {name}")));
-    Ok(problems)
-}
-
 /// Returns the index in [`LAYERS`] of the directory that contains the crate.
 fn layer(package: &Package) -> Option<usize> {
     let directory = package.manifest_path.parent()?.parent()?;
@@ -119,17 +87,6 @@ pub(crate) fn check_layers(metadata: &Metadata) -> Problems {
         }
     }
     problems
-}
-
-/// Reads the block of the page that is fenced as `edges`.
-fn parse_edges(page: &str) -> Result<Edges> {
-    let block = page.split_once("```edges\n").and_then(|(_, rest)| rest.split_once("```"));
-    let (block, _) = block.with_context(|| format!("{PAGE} has no block fenced as `edges`"))?;
-    let line = |line: &str| {
-        let (from, to) = line.split_once("->").with_context(|| format!("{PAGE}: no arrow in {line:?}"))?;
-        Ok((from.trim().to_owned(), to.split_whitespace().map(str::to_owned).collect()))
-    };
-    block.lines().map(line).collect()
 }
 
 /// Returns the names along a shortest cycle through one of the nodes. The first and the last are equal.
@@ -172,29 +129,6 @@ mod tests {
         }
     }
 
-    const PAGE: &str = "text\n```edges\nreplica -> machine\nmachine ->\n```\nmore";
-
-    fn problems(from: &str, to: &str, kind: Option<&str>) -> String {
-        check(&metadata(from, to, kind), PAGE).expect("run the check").join("\n")
-    }
-
-    #[test]
-    fn undocumented_edge_is_found() {
-        assert!(!problems("pollux-replication", "pollux-machine", None).contains("must not"));
-        assert!(problems("pollux-machine", "pollux-replication", None).contains("must not depend on replication"));
-        assert!(!problems("pollux-machine", "pollux-replication", Some("dev")).contains("must not"));
-        assert!(!problems("pollux-tests", "pollux-host", None).contains("host"));
-        assert!(problems("pollux-novelty", "pollux-machine", None).contains("novelty is not in the graph"));
-    }
-
-    #[test]
-    fn stale_edge_or_crate_is_found() {
-        assert!(
-            problems("pollux-replication", "pollux-machine", Some("dev")).contains("replication -> machine is listed")
-        );
-        assert!(problems("pollux-replication", "pollux-machine", None).contains("there is no crate machine"));
-    }
-
     #[test]
     fn dependency_on_a_higher_layer_is_found() {
         let count = |from_layer: &str, to_layer: &str, kind| {
@@ -213,14 +147,10 @@ mod tests {
 
     #[test]
     fn cycle_is_found() {
-        let page = "```edges\na -> b\nb -> c\nc -> b\n```";
-        assert_eq!(find_cycle(&parse_edges(page).expect("parse the edges")), Some(vec!["b", "c", "b"]));
-        assert_eq!(find_cycle(&parse_edges(PAGE).expect("parse the edges")), None);
-    }
-
-    #[test]
-    fn page_without_a_graph_is_an_error() {
-        assert!(parse_edges("no graph").is_err());
-        assert!(parse_edges("```edges\nnonsense\n```").is_err());
+        let edges = |pairs: &[(&str, &str)]| {
+            Edges::from_iter(pairs.iter().map(|&(from, to)| (from.to_owned(), BTreeSet::from([to.to_owned()]))))
+        };
+        assert_eq!(find_cycle(&edges(&[("a", "b"), ("b", "c"), ("c", "b")])), Some(vec!["b", "c", "b"]));
+        assert_eq!(find_cycle(&edges(&[("a", "b"), ("b", "c")])), None);
     }
 }

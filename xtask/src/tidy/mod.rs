@@ -63,7 +63,6 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(hints::check(&tree));
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
-    problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);
     problems.extend(graph::check_layers(&metadata));
     problems.extend(module_cycles::check(&sources));
     problems.extend(layers::check(&tree));
