@@ -5,6 +5,7 @@
 
 mod closures;
 mod deps;
+mod doctests;
 mod formats;
 mod graph;
 mod headers;
@@ -60,6 +61,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(test_modules::check(&tree));
     problems.extend(statements::check(&sources));
     problems.extend(closures::check(&sources));
+    problems.extend(doctests::check(&sources));
     problems.extend(hints::check(&tree));
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
