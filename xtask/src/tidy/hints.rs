@@ -1,10 +1,10 @@
 //! Rule: a hint is a field or a method, never a line in an error's text, and each public type that implements `Hint`
-//! is named in a `hint_of::<…>`. Otherwise its hint would be lost in a `dyn Error`.
+//! is named in the list of known errors. Otherwise its hint would be lost in a `dyn Error`.
 
 use super::{Problems, tree::Tree};
 
 /// The list of the types that have hints.
-const LIST: &str = "crates/host/replica/src/hints.rs";
+const LIST: &str = "crates/host/replica/src/errors.rs";
 /// The CLI's output of errors. It also looks up the types of the crates that `replica` does not use.
 const PRINTER: &str = "crates/apps/cli/src/errors.rs";
 /// These print their text directly, or check such output.
@@ -43,7 +43,7 @@ fn hinted_type(line: &str) -> Option<&str> {
 }
 
 fn is_listed(tree: &Tree, crate_name: &str, name: &str) -> bool {
-    let start = format!("hint_of::<pollux_{crate_name}::");
+    let start = format!("::<pollux_{crate_name}::");
     let end = format!("::{name}>");
     for path in [LIST, PRINTER] {
         let text = tree.text(path).unwrap_or_default();
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn type_must_be_listed_with_its_crate() {
         let text = "pub enum A {}\nimpl Hint for A {}";
-        assert_eq!(count(text, "hint_of::<pollux_io::a::A>,"), 0);
-        assert_eq!(count(text, "hint_of::<pollux_kvm::A>,"), 1);
+        assert_eq!(count(text, "known::<pollux_io::a::A>(None),"), 0);
+        assert_eq!(count(text, "known::<pollux_kvm::A>(None),"), 1);
     }
 }

@@ -12,7 +12,7 @@ pub(crate) mod shutdown;
 pub mod termination;
 mod volumes;
 
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use crate::host_io::join_state::{JoinRequest, JoinState};
 use crate::inspect::{InspectSessions, Purpose};
 use crate::runner_upgrade::UpgradeRequest;

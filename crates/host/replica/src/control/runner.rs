@@ -1,7 +1,7 @@
 //! The request that gives a running native workload another runner.
 
 use super::RequestHandler;
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use crate::runner_upgrade::UpgradeRequest;
 use pollux_api::{Error, ErrorCode, Response, RunnerUpgrade};
 use pollux_native::runner::RunnerStore;

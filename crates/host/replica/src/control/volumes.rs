@@ -1,7 +1,7 @@
 //! Requests about the volumes of a native workload. They read this replica's image, and so see the last commit.
 
 use super::RequestHandler;
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use pollux_api::spec::Machine;
 use pollux_api::{Error, ErrorCode, Response, VolumeRequest};
 use pollux_native::{ControlEvent, VolumeResize};

@@ -7,7 +7,7 @@
 
 use crate::election::grace::Grace;
 use crate::election::store::ReplicaStore;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;

@@ -8,7 +8,7 @@
 
 use crate::election::arbiter::Claimant;
 use crate::election::store::ReplicaStore;
-use crate::hints::{ErrorExt, error_line};
+use crate::errors::{ErrorExt, error_line};
 use anyhow::{Context, Result};
 use pollux_api::{BranchId, LabelId};
 use pollux_api::{Error, ErrorCode, Spec};

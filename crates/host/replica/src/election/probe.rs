@@ -11,7 +11,7 @@
 
 use crate::election::arbiter::Claimant;
 use crate::election::store::ReplicaStore;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use pollux_api::{Role, StoreFault};
 use pollux_arbiter::{Arbiter, Decision};
 use pollux_types::Generation;

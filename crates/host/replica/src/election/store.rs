@@ -5,7 +5,7 @@
 //!
 //! Each clone of [`ReplicaStore`] has a channel of its own, and so a thread of the broker and a connection to the store.
 
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision, Epoch, decode, encode};
 use pollux_fs::broker::{Channel, Service};

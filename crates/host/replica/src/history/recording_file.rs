@@ -6,7 +6,7 @@
 use super::HistoryDir;
 use super::space::HistorySpace;
 use super::writer_process::{WriterProcess, WriterRequest, read_line, write_line};
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::status::SharedStatus;
 use pollux_io::outfile::{self, Content};
 use serde::{Deserialize, Serialize};

@@ -22,7 +22,7 @@ mod recordings;
 pub mod spans;
 
 use crate::control::termination::Cancellation;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::history::recording::{RESTORE_CONTEXT, RecordingReader};
 use crate::history::snapshot;
 use crate::machine::snapshot_file;

@@ -7,7 +7,7 @@
 //! The schedule runs in a [writer process](super::writer_process). A thread of the replica exchanges a [`ReplicaState`] and
 //! a [`ScheduleState`] with it.
 
-use crate::hints::{ErrorExt, error_line};
+use crate::errors::{ErrorExt, error_line};
 use crate::history::restore::cluster::ClusterHistory;
 use crate::history::restore::spans::read_index;
 use crate::history::snapshot::{self, INDEX_FILE, PrimaryRoute};

@@ -6,7 +6,7 @@
 use super::SystemIo;
 use crate::election::claim::random_branch;
 use crate::election::probe::StoreProbe;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::host_io::spare_links::SpareLinks;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{BranchId, HostFitness, ProtectionState, Role};

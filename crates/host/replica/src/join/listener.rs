@@ -5,7 +5,7 @@
 //! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
 //! the replica is busy gets a busy response, unless it opens a [spare link](crate::host_io::spare_links).
 
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::host_io::spare_links::SpareLinks;
 use crate::host_settings::HostSettings;
 use crate::join::pairing;

@@ -1,7 +1,7 @@
 //! Receives the machine and the disks of a running workload, for a backup or for a snapshot.
 
 use crate::election::claim::check_labels;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::pairing::{BackupHost, LocalDisk, PairingSession};
 use crate::machine::{self, AnyMachine};

@@ -12,7 +12,7 @@
 mod handshake;
 
 use crate::election::claim::ElectionState;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::host_io::SystemIo;
 use crate::host_io::join_state::{JoinRequest, JoinState, NewBackup};
 use crate::join::machine_copy::{CopyHandle, CopyMessage, CopyReceiver, CopyStream};

@@ -171,11 +171,11 @@ impl RestoreBuilder for AnyBuilder {
     type Error = InvalidSnapshot;
 
     fn push(&mut self, bytes: &[u8]) -> Result<(), InvalidSnapshot> {
-        self.0.push(bytes).map_err(|error| InvalidSnapshot(crate::hints::error_line(error.as_ref())))
+        self.0.push(bytes).map_err(|error| InvalidSnapshot(crate::errors::error_line(error.as_ref())))
     }
 
     fn finish(self) -> Result<AnyMachine, InvalidSnapshot> {
-        self.0.finish().map_err(|error| InvalidSnapshot(crate::hints::error_line(error.as_ref())))
+        self.0.finish().map_err(|error| InvalidSnapshot(crate::errors::error_line(error.as_ref())))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::hardware::{self, Hardware};
 use super::interface::{AnyBuilder, AnyMachine, GuestProcess, HostedMachine, boot_time_ns, read_boot_file, rng_seed};
 use super::load::load_snapshot;
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use crate::machine::engine;
 use crate::orbit::Runner;
 use anyhow::{Result, bail};

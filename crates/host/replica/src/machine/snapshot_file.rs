@@ -1,6 +1,6 @@
 //! Reads the file with a machine's state, and checks that the disks beside it still belong to it.
 
-use crate::hints::ErrorExt;
+use crate::errors::ErrorExt;
 use anyhow::{Context, Result, anyhow};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::files::read_chunks;

@@ -2,7 +2,7 @@
 
 use crate::election::claim::ElectionState;
 use crate::election::store::ReplicaStore;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};

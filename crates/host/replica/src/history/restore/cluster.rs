@@ -5,7 +5,7 @@
 
 use super::{RestoreOptions, RestorePoint, Restored, spans};
 use crate::control::termination::Cancellation;
-use crate::hints::{ErrorExt, error_line};
+use crate::errors::{ErrorExt, error_line};
 use crate::history::parse_name;
 use crate::history::snapshot::{self, SPEC_FILE};
 use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, check_disks};

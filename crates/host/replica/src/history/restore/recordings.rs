@@ -1,6 +1,6 @@
 //! The recordings of one workload in a history directory, from any number of replicas and runs.
 
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::history::parse_name;
 use crate::history::recording::RecordingReader;
 use anyhow::{Context, Result};

@@ -4,7 +4,7 @@
 
 use super::RestorePoint;
 use super::recordings;
-use crate::hints::error_line;
+use crate::errors::error_line;
 use crate::history::snapshot::INDEX_FILE;
 use anyhow::Result;
 use pollux_api::{Error, ErrorCode, HistoryListing, RecordingInfo, SnapshotIndex};
