@@ -18,13 +18,13 @@ const GROUPS: [(&str, &str); 6] = [
 ];
 
 /// The commands that take the flags of a specification.
-const SPECIFICATION_COMMANDS: [&str; 4] = ["run", "apply", "debug record", "image check"];
+const SPECIFICATION_COMMANDS: [&str; 2] = ["run", "apply"];
 
 /// The flag that shows every option of such a command.
 pub const HELP_ALL: &str = "help-all";
 
 /// The options that `--help` shows for such a command.
-const COMMON_OPTIONS: &str = "detach dry-run no-wait log name memory publish ip restart health-cmd rootfs volume env \
+const COMMON_OPTIONS: &str = "detach dry-run no-wait name memory publish ip restart health-cmd rootfs volume env \
     env-file secret user kernel append disk no-protect backups strategy";
 
 const FOOTER: &str = "Example:
@@ -41,6 +41,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
         "run -d --name db -p 5432:5432 --env-file db.env postgres:17",
         "run --rootfs root.tar -- redis-server --protected-mode no",
         "run --kernel Image --disk root.img --append root=/dev/vda",
+        "run --record date.rec -- /bin/date",
     ]),
     ("apply", "change the workload", &["apply db.toml --dry-run", "apply --name db --memory 4G postgres:17.2"]),
     ("rollback", "roll the workload back", &["rollback db"]),
@@ -77,7 +78,6 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("image resize", "resize the image", &["image resize web.img 8G"]),
     ("image ls", "list the images", &["image ls"]),
     ("image rm", "remove the images", &["image rm redis:7", "image rm --older-than 30days --dry-run"]),
-    ("image check", "check the program", &["image check --rootfs root.tar -- redis-server"]),
     ("image print-boot-files", "read the image", &["image print-boot-files debian.new/disk.img debian.qcow2"]),
     ("images", "list the images", &["images", "images -q redis"]),
     ("pull", "pull the image", &["pull redis:7"]),
@@ -161,7 +161,6 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("observe core", "write the core file", &["observe web core web.core"]),
     ("observe stack", "read the stacks", &["observe web stack 440"]),
     ("observe watch", "watch the guest", &["observe web --backup watch --on hang=record:/var/lib/findings"]),
-    ("debug record", "record the workload", &["debug record --log date.rec -- /bin/date"]),
     ("debug replay", "replay the recording", &["debug replay boot.rec --quiet"]),
     ("debug gdb", "start the debugger", &["debug gdb boot.rec --at 1500000000"]),
     ("debug last-write", "find the write", &["debug last-write boot.rec jiffies"]),

@@ -168,9 +168,9 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Examine or watch a workload's processes and kernel from outside
     Observe(pollux_diagnose::ObserveArgs),
-    /// Record a workload, and replay or debug the recording
+    /// Replay or debug a recording
     #[command(subcommand)]
-    Debug(DebugCommand),
+    Debug(pollux_diagnose::DebugCommand),
     /// Run the daemon or a witness
     #[command(subcommand)]
     Serve(serve::ServeCommand),
@@ -219,19 +219,11 @@ enum VmCommand {
     Ssh(ssh::SshArgs),
 }
 
-#[derive(Subcommand, Debug)]
-enum DebugCommand {
-    /// Run a workload in the foreground and record all its inputs
-    Record(Box<run::RecordArgs>),
-    #[command(flatten)]
-    Other(pollux_diagnose::DebugCommand),
-}
-
 impl Command {
     /// Whether the command acts on the host where it runs, although its name suggests the cluster.
     fn is_local(&self) -> bool {
         match self {
-            Self::Run(args) => !args.detach && !args.dry_run,
+            Self::Run(args) => args.is_foreground(),
             Self::Status(args) => args.name.is_none(),
             Self::Cluster(command) => command.is_local(),
             Self::Snapshot(_) | Self::Debug(_) | Self::Serve(_) | Self::Demo(_) => true,
@@ -244,7 +236,6 @@ impl Command {
     fn log_style(&self) -> logs::Style {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
-            Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
             Self::Serve(_) | Self::Replica { .. } | Self::HistoryWriter | Self::Broker { .. } => logs::Style::Service,
             _ => logs::Style::Client,
         }
@@ -253,8 +244,8 @@ impl Command {
     /// Whether the process confines itself, which it must do before it starts a thread.
     fn is_confined(&self) -> bool {
         match self {
-            Self::Run(args) => !args.detach && !args.dry_run,
-            Self::Debug(DebugCommand::Record(_)) | Self::Serve(commands::serve::ServeCommand::Gateway) => true,
+            Self::Run(args) => args.is_foreground(),
+            Self::Serve(commands::serve::ServeCommand::Gateway) => true,
             Self::Replica { .. } | Self::Broker { .. } | Self::Observe(_) | Self::Top(_) | Self::Detector => true,
             _ => false,
         }
@@ -299,8 +290,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Replica { file, sha256, cgroup } => {
             return serve::replica::run(&file, sha256.as_deref(), cgroup.as_deref());
         }
-        Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
-        Command::Debug(DebugCommand::Other(args)) => {
+        Command::Debug(args) => {
             return pollux_diagnose::debug(args, &global.diagnose_options()?);
         }
         Command::Observe(args) => return pollux_diagnose::observe(args, &global.diagnose_options()?),
@@ -310,7 +300,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Exec(args) => return session::exec(args, global),
         Command::Cp(args) => return ssh::cp(args, global),
         Command::Vm(VmCommand::Ssh(args)) => return ssh::ssh(args, global),
-        Command::Image(command) => return image::run(command, global),
+        Command::Image(command) => image::run(command, global),
         Command::Compose(args) => return compose::run(&args, global),
         Command::Volume(command) => return volume::run(&command, global),
         Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),

@@ -240,7 +240,7 @@ fn wrong_path_argument_overwrites_no_file() {
             &[&["run", &toml, "--console", &console][..], &vm].concat(),
             &[write_file, "error[already-exists]"],
         );
-        let log = ["debug", "record", &toml, "--log", write_file, "--console", "none"];
+        let log = ["run", &toml, "--record", write_file, "--console", "none"];
         assert_rejected(dir_path, &[&log[..], &vm].concat(), &[write_file, "cannot overwrite"]);
     }
     let console = format!("file={disk}");
@@ -261,7 +261,7 @@ fn rejected_recorder_leaves_the_running_one_intact() {
     let log = dir_path.join("r.log").display().to_string();
     let args = |name| {
         let vm = ["--kernel", TINY, "--memory", "16M", "--console", "none", "--name", name];
-        [&["debug", "record", "--log", &log][..], &vm].concat()
+        [&["run", "--record", &log][..], &vm].concat()
     };
     let mut running = spawn(dir_path, "recorder", &[], &strings(&args("one")));
     eventually("the recorder is running", || status(dir_path, "one").ok().filter(|s| s.machine.icount > 0));

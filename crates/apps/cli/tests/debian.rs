@@ -17,7 +17,7 @@ fn check_boot_and_power_off(extra_flags: &[&str]) {
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut args = kernel_args(image, &disk);
     args.extend(strings(extra_flags));
-    let mut vm = Vm::start(dir.path(), &["run"], &args);
+    let mut vm = Vm::start(dir.path(), &args);
     vm.wait_for("root@pollux");
     vm.type_line("nproc; redis-cli ping");
     vm.wait_for("PONG");
@@ -31,7 +31,7 @@ fn debian_shuts_down_cleanly_on_the_power_button() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
-    let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
+    let mut vm = Vm::start(dir.path(), &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     // The kernel prints this after init has stopped all services.
     run_ok(dir.path(), &["stop", "vm", "--timeout", "120s"]);
@@ -46,7 +46,7 @@ fn soak_copies_of_a_vm_have_their_own_entropy_and_the_current_time() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let args = kernel_args(image(), &fresh_disk(image(), dir.join("disk.img")));
-    let mut vm = Vm::start(dir, &["run"], &args);
+    let mut vm = Vm::start(dir, &args);
     vm.wait_for_shell();
     let read_ids =
         |vm: &mut Vm| vm.run_command("cd /proc/sys/kernel/random; cat boot_id uuid; dmesg | grep -c 'machine fork'");
@@ -57,7 +57,7 @@ fn soak_copies_of_a_vm_have_their_own_entropy_and_the_current_time() {
     std::thread::sleep(IDLE);
     let [a, b] = ["a", "b"].map(|name| {
         let started = std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970").as_secs();
-        let mut copy = Vm::start(dir, &["run", &path_in(dir, &format!("{name}/spec.toml"))], &[]);
+        let mut copy = Vm::start(dir, &[path_in(dir, &format!("{name}/spec.toml"))]);
         let time: u64 = copy.run_command("date +%s")[0].parse().expect("the time is a number");
         assert!(time + 1 >= started, "the clock is {} s behind", started - time);
         read_ids(&mut copy)
@@ -86,7 +86,7 @@ fn soak_debian_reboots() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
-    let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
+    let mut vm = Vm::start(dir.path(), &kernel_args(image, &disk));
     boot_twice(&mut vm);
     vm.type_line("poweroff");
     vm.process.expect_exit(0);
@@ -117,7 +117,7 @@ fn soak_kernel_panic_follows_the_on_panic_setting() {
         let disk = fresh_disk(image, dir.path().join("disk.img"));
         let mut args = kernel_args(image, &disk);
         args.extend(strings(&["--on-panic", on_panic]));
-        let mut vm = Vm::start(dir.path(), &["run"], &args);
+        let mut vm = Vm::start(dir.path(), &args);
         vm.wait_for("root@pollux");
         vm.type_line("echo c > /proc/sysrq-trigger");
         vm.wait_for("Kernel panic");
@@ -190,10 +190,10 @@ fn record_boot(image: &pollux_image::Image, extra_flags: &[&str]) -> BootRecordi
     let disk = fresh_disk(image, dir_path.join("disk.img"));
     let port = PublishedPort::new("6379");
     let log = dir_path.join("boot.log").display().to_string();
-    let mut args = strings(&["--log", &log, &port.flag]);
+    let mut args = strings(&["--record", &log, &port.flag]);
     args.extend(strings(extra_flags));
     args.extend(kernel_args(image, &disk));
-    let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
+    let mut vm = Vm::start(dir_path, &args);
     let mut client = connect(port.address, BOOT_TIMEOUT);
     for i in 0..200 {
         assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("receive a response"), "+OK");
@@ -444,8 +444,7 @@ fn soak_cloud_disk_is_imported_and_boots() {
     let output = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("run the command");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::write(dir_path.join("cloud.toml"), output.stdout).unwrap();
-    let mut vm =
-        Vm::start(dir_path, &["run"], &strings(&["--name", "vm", &dir_path.join("cloud.toml").display().to_string()]));
+    let mut vm = Vm::start(dir_path, &strings(&["--name", "vm", &dir_path.join("cloud.toml").display().to_string()]));
     vm.wait_for("root@pollux");
     vm.type_line("cat /proc/cmdline");
     vm.wait_for("root=/dev/vda2");

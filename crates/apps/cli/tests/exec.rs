@@ -1,4 +1,4 @@
-//! `exec`, `logs`, `status` and `image check` for native workloads.
+//! `exec`, `logs`, `status` and `run --check` for native workloads.
 
 use crate::common::*;
 use std::io::Write;
@@ -111,7 +111,7 @@ fn spec_file_runs_a_program_with_ports_logs_and_exec() {
     vm.signal(Signal::INT);
     vm.wait(TIMEOUT).expect("the process exits");
     let log = dir.join("rec").display().to_string();
-    let mut recorded = spawn(dir, "recorded", &[], &strings(&["debug", "record", "--log", &log, &file]));
+    let mut recorded = spawn(dir, "recorded", &[], &strings(&["run", "--record", &log, &file]));
     connect();
     recorded.signal(Signal::INT);
     recorded.wait(TIMEOUT).expect("the process exits");
@@ -169,7 +169,7 @@ fn image_check_and_status_list_unsupported_syscalls() {
     let root = root(dir);
     let path = root.display().to_string();
     let check = |args: &[&str]| {
-        let output = pollux(dir, &[&["image", "check", "--rootfs", &path][..], args].concat(), "");
+        let output = pollux(dir, &[&["run", "--check", "--rootfs", &path][..], args].concat(), "");
         let (text, status) = stdout_and_status(&output);
         (text + &String::from_utf8_lossy(&output.stderr), status)
     };
@@ -196,7 +196,7 @@ fn image_check_and_status_list_unsupported_syscalls() {
     assert!(status == Some(1) && text.contains("libc.so.6 is not in the root image"), "{text}");
     assert!(text.contains("fanotify"), "{text}");
     // Without `--rootfs`, the check uses this host's libraries.
-    run_ok(dir, &["image", "check", "--", &path_in(&root, "needy")]);
+    run_ok(dir, &["run", "--check", "--", &path_in(&root, "needy")]);
 }
 
 #[test]

@@ -148,8 +148,8 @@ fn soak_observer_views_match_the_guest_tools() {
     let disk = fresh_disk(image, dir_path.join("disk.img"));
     let log = dir_path.join("log").display().to_string();
     let end = dir_path.join("end").display().to_string();
-    let args = [strings(&["--log", &log]), kernel_args(image, &disk)].concat();
-    let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
+    let args = [strings(&["--record", &log]), kernel_args(image, &disk)].concat();
+    let mut vm = Vm::start(dir_path, &args);
     let output = GuestOutput::collect(&mut vm);
     let run = |args: &[&str]| run_ok(dir_path, args);
     run(&["stop", "vm", "--force"]);
@@ -378,7 +378,7 @@ fn soak_detectors_find_intrusions_and_hangs() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
-    let mut vm = Vm::start(dir_path, &["run"], &kernel_args(image, &disk));
+    let mut vm = Vm::start(dir_path, &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     let wait_for_finding = |text: &str| {
         eventually(text, || {

@@ -173,7 +173,7 @@ fn native_tasks_run_beside_a_computation_and_are_replayed() {
     let log = path_in(temp.path(), "orbit.rec");
     let spec = &native_flags(dir)[0];
     let script = "while :; do :; done & /check instants && kill $! && /check";
-    run_ok(dir, &["debug", "record", spec, "--orbit", "--log", &log, "--", "/bin/sh", "-c", script]);
+    run_ok(dir, &["run", spec, "--orbit", "--record", &log, "--", "/bin/sh", "-c", script]);
     assert!(pollux(dir, &["debug", "replay", &log]).1.contains(SUCCESS_LINE));
     assert!(pollux(dir, &["run", spec, "--", "/check"]).1.contains("no port for tasks"));
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The arguments that run a program, or that record it into `log`.
 fn command_line(log: Option<&Path>, extra_flags: &[String], program: &Path, args: &[&str]) -> Vec<String> {
     let command = match log {
-        Some(log) => strings(&["debug", "record", "--log", &log.display().to_string()]),
+        Some(log) => strings(&["run", "--record", &log.display().to_string()]),
         None => strings(&["run"]),
     };
     [&command, extra_flags, &strings(&["--", &program.display().to_string()]), &strings(args)].concat()
@@ -341,7 +341,7 @@ fn replay_with_different_output_fails() {
     let log = path_in(temp.path(), "recording");
     let program = compile_with_libc(dir, "random", UNTRAPPED_RDRAND).display().to_string();
     let console = format!("--console=file={}", path_in(dir, "console"));
-    let args = strings(&["debug", "record", "--log", &log, &console, "--", &program]);
+    let args = strings(&["run", "--record", &log, &console, "--", &program]);
     let mut recorder = spawn(dir, "recorder", &[], &args);
     eventually("the program has written", || dir.join("console").metadata().ok().filter(|file| file.len() > 0));
     recorder.signal(Signal::TERM);

@@ -77,7 +77,7 @@ fn stale_image_of_a_dead_primary_is_rejected() {
     assert_rejected(try_start_on(stale, "vm", store, None), &["is stale", "--allow-stale-disk vm@1"]);
     assert_rejected(try_start_on(newest, "vm", None, Some("vm@1")), &["--allow-stale-disk vm@2"]);
     assert_rejected(try_start_on(newest, "other", store, None), &["does not belong to other"]);
-    let record = ["debug", "record", "--log", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
+    let record = ["run", "--record", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
     let (status, error) = run_expect_err(&pair.dir, &record);
     assert_eq!((status, error.code), (Some(70), ErrorCode::HeldElsewhere), "{error}");
     assert_eq!(try_start_on(newest, "vm", store, None), Ok(()));

@@ -104,9 +104,9 @@ fn soak_gdb_finds_the_writers_of_kernel_and_user_memory() {
     assert!(Command::new("sh").args(["-c", script]).current_dir(dir_path).status().expect("run the shell").success());
     let args = [
         kernel_args(image, &fresh_disk(image, dir_path.join("disk.img"))),
-        strings(&["--log", &log, "--disk", &victim]),
+        strings(&["--record", &log, "--disk", &victim]),
     ];
-    let mut vm = Vm::start(dir_path, &["debug", "record"], &args.concat());
+    let mut vm = Vm::start(dir_path, &args.concat());
     vm.wait_for_shell();
     assert_eq!(vm.run_command("echo 2989 > /proc/sys/kernel/panic; install /dev/vdb /victim; /victim; echo $?"), ["1"]);
     assert_eq!(pollux(dir_path, &["observe", "vm", "symbols", &symbols]).0, Some(0));

@@ -62,7 +62,7 @@ impl Options {
     }
 }
 
-/// The subcommands of `pollux debug`, except `record`.
+/// The subcommands of `pollux debug`.
 #[derive(Subcommand, Debug)]
 pub enum DebugCommand {
     /// Replay a recording and verify its state digests
@@ -98,7 +98,7 @@ pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
 /// The arguments of commands that seek in a recording.
 #[derive(Args, Debug)]
 struct RecordingArgs {
-    /// A recording, from `pollux debug record` or a history directory
+    /// A recording, from `pollux run --record` or a history directory
     recording: PathBuf,
     /// Memory for intermediate snapshots, which speed up going backwards in a VM [default: 2G]
     #[arg(long, value_name = "SIZE")]

@@ -24,7 +24,7 @@ use std::time::Instant;
 
 #[derive(Args, Debug)]
 pub struct ReplayArgs {
-    /// A recording, from `pollux debug record` or a history directory
+    /// A recording, from `pollux run --record` or a history directory
     #[arg(value_name = "RECORDING")]
     log: PathBuf,
     /// Do not print the guest's console output

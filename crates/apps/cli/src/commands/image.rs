@@ -5,7 +5,6 @@ pub mod import;
 pub mod installer;
 
 use crate::global::GlobalArgs;
-use crate::spec_args::{SpecArgs, Target};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use installer::Installer;
@@ -31,8 +30,6 @@ pub enum ImageCommand {
     /// Remove container images by name, or all images that have not been used recently
     #[command(alias = "remove")]
     Rm(cache::PruneArgs),
-    /// Check whether a program can start as a native workload, and what it needs
-    Check(Box<SpecArgs>),
     /// Read the file systems of an untrusted disk image; `image import` starts this command
     #[command(hide = true)]
     PrintBootFiles {
@@ -77,7 +74,7 @@ pub struct BuildArgs {
     copy: Option<PathBuf>,
 }
 
-pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
+pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<()> {
     match command {
         ImageCommand::Pull(args) => cache::pull(&args, global),
         ImageCommand::Build(args) => cancel_on_signals().and_then(|()| build(*args, global)),
@@ -88,27 +85,8 @@ pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
         ImageCommand::Resize(args) => cancel_on_signals().and_then(|()| import::resize(&args, global)),
         ImageCommand::Ls(args) => cache::list(args, global),
         ImageCommand::Rm(args) => cache::prune(args, global),
-        ImageCommand::Check(args) => return check(*args, global),
         ImageCommand::PrintBootFiles { disk, name } => Ok(pollux_image::print_boot_files(&disk, &name)?),
     }
-    .map(|()| 0)
-}
-
-fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
-    let report = pollux_replica::machine::check::check(&args.load(Target::Undecided)?)?;
-    let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
-    lines.retain(|_| !report.files.is_empty());
-    for (note, files) in &report.notes {
-        lines.push(format!("  note     {note} ({})", files.iter().cloned().collect::<Vec<_>>().join(", ")));
-    }
-    lines.extend(report.missing.iter().map(|missing| format!("  missing  {missing}")));
-    lines.push(match report.missing.is_empty() {
-        true => "The program can start. `pollux status` names the unsupported syscalls that it uses.".into(),
-        false => "The program cannot start. `pollux image build --native` makes a root file system.".into(),
-    });
-    let lines: Vec<_> = lines.iter().map(|line| crate::output::sanitize(line)).collect();
-    global.print(&report, lines.join("\n"))?;
-    Ok(u8::from(!report.missing.is_empty()))
 }
 
 /// The first signal cancels a build, which then removes its partial output. The second exits at once.

@@ -1,4 +1,4 @@
-//! `pollux run` and `pollux debug record`.
+//! `pollux run`.
 
 use crate::commands::serve::daemon;
 use crate::errors::{self, invalid_argument};
@@ -37,7 +37,16 @@ pub struct RunArgs {
     pub detach: bool,
     /// Print the specification instead of running it
     #[arg(long)]
-    pub dry_run: bool,
+    dry_run: bool,
+    /// Check whether the program can start as a native workload, and list what it needs, instead of running it
+    #[arg(long, conflicts_with_all = ["detach", "dry_run", "record"])]
+    check: bool,
+    /// Record all inputs of a foreground workload in this file, for `pollux debug`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["detach", "dry_run"])]
+    record: Option<PathBuf>,
+    /// Also record a state digest at this interval; slow, but helps to locate a divergence
+    #[arg(long, value_name = "STEPS", requires = "record", value_parser = clap::value_parser!(u64).range(1..))]
+    digest_steps: Option<u64>,
     #[command(flatten)]
     docker: DockerArgs,
     #[command(flatten)]
@@ -79,18 +88,11 @@ impl DockerArgs {
     }
 }
 
-#[derive(Args, Debug)]
-pub struct RecordArgs {
-    /// The recording to write
-    #[arg(long, value_name = "FILE")]
-    log: PathBuf,
-    /// Also record a state digest at this interval; slow, but helps to locate a divergence
-    #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
-    digest_steps: Option<u64>,
-    #[command(flatten)]
-    local: LocalArgs,
-    #[command(flatten)]
-    spec: SpecArgs,
+impl RunArgs {
+    /// Whether the workload runs in this process.
+    pub fn is_foreground(&self) -> bool {
+        !self.detach && !self.dry_run && !self.check
+    }
 }
 
 impl LocalArgs {
@@ -109,6 +111,9 @@ impl LocalArgs {
 
 pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     args.docker.check(args.detach)?;
+    if args.check {
+        return check(args.spec, global);
+    }
     if args.dry_run || args.detach {
         let mut spec = args.spec.load(if args.detach { Target::Daemon } else { Target::Undecided })?;
         if args.detach && args.docker.tty {
@@ -124,7 +129,11 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let is_host_program = is_host_program(&spec);
-    let exit = args.local.run(spec, StartAs::Primary { await_backup: false, listen: None })?;
+    let role = match args.record {
+        Some(file) => StartAs::Recorder { file, digest_steps: args.digest_steps },
+        None => StartAs::Primary { await_backup: false, listen: None },
+    };
+    let exit = args.local.run(spec, role)?;
     let has_program_failed = exit.failure.is_none() && PROGRAM_FAILURES.contains(&exit.status);
     if is_host_program && has_program_failed && !global.json {
         eprintln!("{}", errors::hint_line(HOST_PROGRAM_HINT));
@@ -177,7 +186,19 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
     result
 }
 
-pub fn record(args: RecordArgs) -> Result<u8> {
-    let spec = args.spec.load(Target::Foreground)?;
-    Ok(args.local.run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps })?.status)
+fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
+    let report = pollux_replica::machine::check::check(&args.load(Target::Undecided)?)?;
+    let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
+    lines.retain(|_| !report.files.is_empty());
+    for (note, files) in &report.notes {
+        lines.push(format!("  note     {note} ({})", files.iter().cloned().collect::<Vec<_>>().join(", ")));
+    }
+    lines.extend(report.missing.iter().map(|missing| format!("  missing  {missing}")));
+    lines.push(match report.missing.is_empty() {
+        true => "The program can start. `pollux status` names the unsupported syscalls that it uses.".into(),
+        false => "The program cannot start. `pollux image build --native` makes a root file system.".into(),
+    });
+    let lines: Vec<_> = lines.iter().map(|line| crate::output::sanitize(line)).collect();
+    global.print(&report, lines.join("\n"))?;
+    Ok(u8::from(!report.missing.is_empty()))
 }

@@ -203,7 +203,6 @@ fn what_needs_replay_is_refused_by_name() {
         assert!(error.message.contains(key) && error.message.contains("several CPUs"), "{flag}: {error:?}");
     }
     let log = path_in(dir.path(), "recording");
-    let (_, error) =
-        run_expect_err(dir.path(), &["debug", "record", "--log", &log, "--parallel-threads=2", "--", "/bin/true"]);
+    let (_, error) = run_expect_err(dir.path(), &["run", "--record", &log, "--parallel-threads=2", "--", "/bin/true"]);
     assert_eq!(error.code, ErrorCode::Unsupported, "{error:?}");
 }

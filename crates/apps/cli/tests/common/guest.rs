@@ -27,9 +27,9 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Starts `pollux COMMAND`, which is `run` or `debug record`.
-    pub fn start(dir: &Path, command: &[&str], args: &[String]) -> Self {
-        Self::attach(dir, |console| spawn(dir, "vm", &[], &[&strings(command), console, args].concat()))
+    /// Starts `pollux run`.
+    pub fn start(dir: &Path, args: &[String]) -> Self {
+        Self::attach(dir, |console| spawn(dir, "vm", &[], &[&strings(&["run"]), console, args].concat()))
     }
 
     /// Starts a primary, and pairs it with the instance `backup`, which listens at `listen`.

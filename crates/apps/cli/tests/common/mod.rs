@@ -150,7 +150,7 @@ pub fn json_error(stderr: &[u8]) -> Option<pollux_api::Error> {
 /// Records the embedded guest until `should_stop` accepts its status, and returns the recording's path.
 pub fn record_tiny(dir: &Path, extra_flags: &[&str], should_stop: fn(&ReplicaStatus) -> bool) -> String {
     let log = path_in(dir, "r.log");
-    let args = ["debug", "record", "--name", "vm", "--log", &log, "--console", "none"];
+    let args = ["run", "--name", "vm", "--record", &log, "--console", "none"];
     let mut recorder = spawn(dir, "recorder", &[], &strings(&[&args[..], &TINY_VM, extra_flags].concat()));
     wait_for(dir, "vm", "the recording is long enough", should_stop);
     recorder.signal(Signal::TERM);

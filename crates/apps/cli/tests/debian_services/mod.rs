@@ -205,7 +205,7 @@ fn soak_services_replay_on_another_core_with_more_workers() {
     run_services(SERVICES.iter().chain(RUNTIMES), "", |test_case| {
         let [first_cpu, last_cpu] = taskset_prefixes();
         let log = test_case.path("recording");
-        let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
+        let args = ["run", "--record", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
         let (mut recorder, address) =
             test_case.start(&[strings(&["env", "POLLUX_WORKERS=3"]), first_cpu].concat(), &args, SMALL_BYTES);
         run_load_test(test_case.service, address, &mut recorder, |_| ());

@@ -22,7 +22,7 @@ fn faults_are_found_and_harmless_loads_are_not() {
         kernel_args(image(), &fresh_disk(image(), dir.join("disk.img"))),
         strings(&["--disk", &program, "--disk", &loads, &spec]),
     ];
-    let mut vm = Vm::start(dir, &["run"], &args.concat());
+    let mut vm = Vm::start(dir, &args.concat());
     vm.wait_for_shell();
     vm.run_command("install /dev/vdb /faults; cp /faults /tmp/copy; cp /dev/vdc /loads");
     vm.run_command("mkdir -p /home/root/etc; install -D -m 4755 /faults /home/root/usr/bin/mount");

@@ -43,7 +43,6 @@ const EXEMPT_COMMANDS: &[&str] = &[
     "cluster trust",
     "cluster store init",
     "cluster store forget",
-    "debug record",
     "debug replay",
     "debug last-write",
     "debug last-call",

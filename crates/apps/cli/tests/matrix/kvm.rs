@@ -72,6 +72,6 @@ fn errors_name_the_other_kinds() {
     let names_others = |error: pollux_api::Error| {
         error.code == ErrorCode::Unsupported && error.hint.is_some_and(|hint| hint.contains("RISC-V"))
     };
-    assert!(error_of(&["debug", "record", "--log", "recording"], |_| ()).is_some_and(names_others));
+    assert!(error_of(&["run", "--record", "recording"], |_| ()).is_some_and(names_others));
     assert_eq!(error_of(&["run"], |_| ()).map(names_others), Some(pollux_replica::machine::check_kvm().is_err()));
 }

@@ -19,7 +19,7 @@ fn compile_victim() -> (TempDir, String) {
 fn record_victim() -> (TempDir, String) {
     let (dir, program) = compile_victim();
     let log = path_in(dir.path(), "victim.rec");
-    assert_eq!(pollux(dir.path(), &["debug", "record", "--log", &log, "--", &program]).0, Some(139));
+    assert_eq!(pollux(dir.path(), &["run", "--record", &log, "--", &program]).0, Some(139));
     std::fs::remove_file(program).unwrap();
     (dir, log)
 }

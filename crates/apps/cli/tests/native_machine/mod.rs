@@ -47,7 +47,7 @@ impl Guest {
     /// Records a scenario that must exit with `status`, and replays it. Returns both outputs.
     fn record_and_replay(&self, scenario: &str, status: i32, extra_flags: &[&str]) -> [String; 2] {
         let log = self.path(&format!("{scenario}.rec"));
-        let (exit_status, output) = self.run(scenario, &[&["debug", "record", "--log", &log], extra_flags].concat());
+        let (exit_status, output) = self.run(scenario, &[&["run", "--record", &log], extra_flags].concat());
         assert_eq!(exit_status, status, "{scenario}: {output}");
         let (exit_status, replay_output) = pollux(self.0.path(), &["debug", "replay", &log]);
         assert_eq!(exit_status, Some(0), "{scenario}: {replay_output}");
@@ -91,11 +91,7 @@ fn recording_replays_with_any_number_of_workers() {
     };
     for (recorded, replayed) in [(1, [2, 64]), (64, [1, 2])] {
         let log = guest.path(&format!("{recorded}.rec"));
-        succeeds(guest.start_with(
-            &workers(recorded),
-            "forks",
-            &["debug", "record", "--log", &log, "--digest-steps", "50"],
-        ));
+        succeeds(guest.start_with(&workers(recorded), "forks", &["run", "--record", &log, "--digest-steps", "50"]));
         for count in replayed {
             succeeds(spawn(guest.0.path(), "replay", &workers(count), &strings(&["debug", "replay", &log])));
         }

@@ -64,7 +64,7 @@ fn unknown_runner_needs_an_import_and_a_damaged_one_is_refused() {
     let bytes = fs::read(path).expect("read the runner");
     fs::write(&other, [&bytes[..], b"another digest"].concat()).expect("write the runner");
     let wrapper = strings(&["env", &format!("POLLUX_RUNNER={other}")]);
-    guest.start_with(&wrapper, "null_call", &["debug", "record", "--log", &log]).expect_exit(0);
+    guest.start_with(&wrapper, "null_call", &["run", "--record", &log]).expect_exit(0);
 
     let replay = ["debug", "replay", &log];
     assert_refused(&guest, &replay, "pollux runner import");

@@ -1,4 +1,4 @@
-//! `pollux image check`: static analysis of whether a program can run as a sandboxed process (native workload).
+//! `pollux run --check`: static analysis of whether a program can run as a sandboxed process (native workload).
 //!
 //! It checks that the program and its libraries exist and are built for x86-64, and lists imported functions that are
 //! unsupported or behave differently than on Linux. Libraries loaded at run time and direct syscalls can only be found
