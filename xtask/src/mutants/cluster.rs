@@ -72,8 +72,8 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         name: "idle-volume-is-not-scrubbed",
         rule: "a volume is scrubbed while no workload runs with it",
         file: UPKEEP,
-        old: "image.is_scrub_due.then(",
-        new: "(image.is_scrub_due && false).then(",
+        old: "own.is_scrub_due.then_some(",
+        new: "(own.is_scrub_due && false).then_some(",
     },
     Mutant {
         name: "only-copy-leaves-with-its-host",

@@ -60,9 +60,9 @@ pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Er
     }
     let mut files = Vec::new();
     for record in records.known_workloads() {
-        let _ = (record.spec.validate_managed(), record.launch_spec(), record.reverted());
+        let _ = (record.spec.validate_managed(), record.launch_spec(dir), record.reverted());
         let shared_files = record.shared_files().into_iter().map(|(file, _)| file);
-        let names = shared_files.chain(records::own_files(&record.spec)).chain(record.data_files());
+        let names = shared_files.chain(records::own_files(&record.spec));
         files.extend(names.map(|file| dir.replica(&record.state.name).directory().join(file)));
     }
     let ClusterRecords { hosts, workloads, volumes, reports, tokens } = &records;

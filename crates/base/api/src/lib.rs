@@ -33,6 +33,7 @@ pub use error::{Error, ErrorCode, describe};
 pub use histogram::Histogram;
 pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, LaunchRole};
 pub use management::*;
+pub use pollux_cluster::DiskFormat;
 pub use pollux_cluster::{
     BackupPace, BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit,
     ExitReason, Health, HostName, Lineage, Rollout, RolloutState, Run, SlowBackup, State, TaskResult, space,
@@ -46,7 +47,7 @@ pub use request::{
 pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;
 pub use status::*;
-pub use storage::{HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
+pub use storage::{CHUNK_BYTES, HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use stream::{ChunkReader, ChunkWriter};
 pub use units::{ByteSize, Interval};
 pub use volume::{DetachedRequest, SpaceLimits, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};

@@ -12,7 +12,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-const CHUNK_BYTES: u64 = 1 << 20;
+/// The most data that [`send_file`] reads and sends at a time.
+pub const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A request for a workload's files. Without a `host`, it goes to the host with the newest disks, and fails while the
 /// workload runs. `slot` is the index of a volume.

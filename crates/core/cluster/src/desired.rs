@@ -101,7 +101,7 @@ pub enum DesiredState {
     Running,
     #[default]
     Stopped,
-    /// The workload is to be removed. [`Requested::keeps_data`] decides about its disks.
+    /// The workload is to be removed.
     Deleted,
 }
 
@@ -233,8 +233,6 @@ pub struct Requested {
     pub desired: DesiredState,
     /// The operator's timeout for the current shutdown in milliseconds, which overrides the specification's.
     pub stop_timeout_ms: Option<u64>,
-    /// Whether the hosts set the disks aside, instead of deleting them, when the workload is removed.
-    pub keeps_data: bool,
     /// Whether the stopped workload is removed as soon as its volumes are detached.
     pub is_removal_requested: bool,
 }
@@ -254,8 +252,6 @@ pub struct WorkloadState {
     /// The volumes that the copies of its disks consist of, in slot order. They follow the specification while the
     /// workload does not run.
     pub attached: Vec<Attachment>,
-    /// How many numbers for the images of volumes have been used.
-    pub volume_files: u64,
     /// The host on which the workload was created or last ran. That host has the newest disks.
     pub home: HostName,
     /// The last number used by a removed workload with the same name. Primary elections won by processes with numbers
@@ -359,7 +355,6 @@ impl WorkloadState {
     pub fn restore_requests(&mut self, newer: &Self) {
         self.requested = newer.requested.clone();
         self.attached.clone_from(&newer.attached);
-        self.volume_files = self.volume_files.max(newer.volume_files);
         self.note.clone_from(&newer.note);
         self.forks.extend(newer.forks.clone());
         // The copy may be older than the end of its rollout.

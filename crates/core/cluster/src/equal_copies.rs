@@ -1,7 +1,7 @@
 //! Continues a workload from another host's copy when the last primary's host cannot start it, if that loses nothing.
 //!
 //! Two records prove what the last run has left: the contents of sealed volumes, and [`FinalDisks`], which also covers the
-//! disks of a VM and the volumes during a restart. Both stay valid until a primary executes again.
+//! volumes during a restart. Both stay valid until a primary executes again.
 //!
 //! Invariant: the recovery replaces the newest claim, so a primary that the lost host has launched meanwhile fails.
 

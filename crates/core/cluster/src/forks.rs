@@ -12,7 +12,6 @@ use crate::lineage::{BranchId, Containment, DiskVersion};
 use crate::reconciler::{Reconciler, Step, update_step};
 use crate::report::{ReplicaFault, ReplicaReport, ReplicaState};
 use crate::view::ClusterView;
-use crate::volumes::ImageLocation;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -146,8 +145,10 @@ impl Reconciler {
         for attachment in &workload.attached {
             let Some(volume) = view.volumes.get(&attachment.name) else { continue };
             let Some(local) = self.volumes.get(&volume.key()) else { continue };
-            let detached = local.images.iter().find(|image| image.location == ImageLocation::Detached);
-            let Some(content) = detached.and_then(|image| image.content.as_ref()) else { continue };
+            if !local.is_released(view) {
+                continue;
+            }
+            let Some(content) = local.copy.as_ref().and_then(|copy| copy.content.as_ref()) else { continue };
             if content.version.containment_in(&volume.content.version) > Containment::Ahead(1) {
                 let fork = Fork::new(&content.version);
                 return (!workload.has_fork(&self.local_host, &fork)).then_some(fork);

@@ -5,9 +5,7 @@
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::reconciler::Step;
 use crate::view::ClusterView;
-use crate::volumes::{
-    ImageLocation, Integrity, LocalVolume, VolumeKey, VolumeRecord, VolumeStep, WANTED_COPIES, is_released,
-};
+use crate::volumes::{Integrity, LocalVolume, VolumeKey, VolumeRecord, VolumeStep, WANTED_COPIES};
 
 /// Panics if `step`, which `local_host` is about to take for `workload`, could lose data or start a second replica.
 pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &WorkloadState, step: &Step) {
@@ -20,9 +18,8 @@ pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &W
             assert_eq!(workload.requested.desired, DesiredState::Deleted, "only an operator deletes a workload");
             assert!(view.last_reports(name).next().is_none(), "the record outlives the workload's files");
         }
-        Step::RemoveFiles { sets_aside } => {
+        Step::RemoveFiles => {
             assert_eq!(workload.requested.desired, DesiredState::Deleted, "only an operator removes a workload");
-            assert_eq!(*sets_aside, workload.requested.keeps_data, "disks are deleted only on request");
             assert!(!has_local_process, "no process uses the files");
         }
         Step::ReleaseClaim => {
@@ -93,7 +90,6 @@ fn check_update(old: &WorkloadState, new: &WorkloadState) {
     if new.attached == old.attached && !is_removed {
         assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
     }
-    assert_eq!(new.requested.keeps_data, old.requested.keeps_data, "only an operator decides about data");
     let has_stopped = old.requested.desired == DesiredState::Running && new.requested.desired == DesiredState::Stopped;
     let is_revived = old.requested.desired == DesiredState::Stopped && old.is_reverted_by(new);
     assert!(
@@ -123,38 +119,32 @@ pub(crate) fn check_volume_step(
     local: &LocalVolume,
     step: &VolumeStep,
 ) {
-    let image_at = |location: &ImageLocation| local.images.iter().find(|image| image.location == *location);
     let stored = view.volumes.get(&key.name);
+    let changes_only_records = matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord);
+    assert!(changes_only_records || !local.is_open, "no process uses the copy");
     match step {
-        VolumeStep::Delete(location) => {
-            let image = image_at(location).expect("the image exists");
-            let volume = stored.expect("the image of an unknown volume is kept");
-            let is_deleted = volume.is_deleted && volume.id == key.id || volume.replaced_id == Some(key.id);
-            let is_replaced = local.images.iter().any(|other| other != image && other.integrity == Integrity::Intact);
+        VolumeStep::Delete => {
+            let copy = local.copy.as_ref().expect("the copy exists");
+            let volume = stored.expect("the copy of an unknown volume is kept");
+            let is_deleted = if volume.id == key.id { volume.is_deleted } else { volume.replaced_id == Some(key.id) };
             let mut verified = view.current_holders(volume);
             verified.retain(|host| *host != local_host && volume.copies[*host].integrity == Integrity::Intact);
-            assert!(!image.is_open, "no process uses the image");
+            assert!(local.is_released(view), "no workload needs the copy");
             assert!(
-                image.content.is_none() || is_deleted || is_replaced || verified.len() >= WANTED_COPIES,
+                copy.content.is_none() || is_deleted || verified.len() >= WANTED_COPIES,
                 "a copy is deleted only on request, or in favour of verified ones"
             );
         }
-        VolumeStep::SetAside(location, _) | VolumeStep::Scrub(location) => {
-            assert!(image_at(location).is_some_and(|image| !image.is_open), "no process uses the image");
-        }
-        VolumeStep::Detach(location) => {
-            assert!(image_at(location).is_some_and(|image| is_released(view, image)), "no workload needs the image");
-            assert_eq!(local.images.len(), 1, "a move overwrites no image");
-        }
-        VolumeStep::Attach { attachment, .. } => {
-            assert!(stored.is_some_and(|volume| volume.matches(attachment)), "only the owner gets the image");
-            assert_eq!(local.images.len(), 1, "a move overwrites no image");
+        VolumeStep::SetAside(_) => assert!(local.is_released(view), "no workload needs the copy"),
+        VolumeStep::Scrub => assert!(local.copy.is_some(), "the copy exists"),
+        VolumeStep::Relabel { attachment, .. } => {
+            assert!(stored.is_some_and(|volume| volume.matches(attachment)), "only the owner gets the copy");
+            assert!(local.is_released(view), "no other workload needs the copy");
         }
         VolumeStep::Create | VolumeStep::Fetch { .. } => {
             assert!(stored.is_some_and(|volume| view.is_final(volume)), "only a final content is copied");
-            assert_eq!(image_at(&ImageLocation::Incoming), None, "a new image overwrites no other");
         }
-        VolumeStep::ForgetRecord => assert!(local.images.is_empty(), "the record outlives the images"),
+        VolumeStep::ForgetRecord => assert!(local.copy.is_none(), "the record outlives the copy"),
         VolumeStep::DeleteRecord => assert!(stored.is_some_and(|volume| volume.is_deleted), "only an operator deletes"),
         VolumeStep::Update(_) | VolumeStep::SaveRecord => {}
     }

@@ -79,6 +79,6 @@ pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
 pub use store_host::{StoreResumption, is_forced_move_noticed};
 pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};
 pub use volumes::{
-    Attachment, ImageLocation, Integrity, LocalImage, LocalVolume, Owner, PlannedVolumeStep, VolumeContent, VolumeCopy,
-    VolumeKey, VolumeRecord, VolumeStep, WANTED_COPIES,
+    Attachment, DiskFormat, Integrity, LocalCopy, LocalVolume, Owner, PlannedVolumeStep, VolumeContent, VolumeCopy,
+    VolumeKey, VolumeRecord, VolumeStep, VolumeUser, WANTED_COPIES,
 };

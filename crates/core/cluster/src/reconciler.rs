@@ -95,11 +95,8 @@ pub enum Step {
     Kill(u64),
     /// Kill the local process of an earlier workload with this name, which uses a volume of this one.
     KillPredecessor,
-    /// Remove the workload's directory on this host.
-    RemoveFiles {
-        /// Whether to set the disks aside first.
-        sets_aside: bool,
-    },
+    /// Remove the workload's directory on this host. Its volumes stay.
+    RemoveFiles,
 }
 
 pub(crate) fn update_step(workload: WorkloadState, event: Option<Event>) -> Step {
@@ -280,10 +277,7 @@ impl Reconciler {
         let absent = ReplicaReport::default();
         let replica @ ReplicaReport { number, state, .. } = local.unwrap_or(&absent);
         if workload.requested.desired == DesiredState::Deleted && !state.has_process() {
-            if self.has_lost_images(workload) {
-                return None;
-            }
-            return local.map(|_| Step::RemoveFiles { sets_aside: workload.requested.keeps_data });
+            return local.map(|_| Step::RemoveFiles);
         }
         if !state.has_process() && self.is_volume_open(workload) {
             return Some(Step::KillPredecessor);
@@ -334,7 +328,7 @@ impl Reconciler {
         {
             return Some(self.record_fork(workload, fork));
         }
-        let primary = if state.has_process() || self.has_lost_images(workload) { None } else { primary };
+        let primary = if state.has_process() { None } else { primary };
         let Some(primary) = primary else {
             self.stop_timer(workload, Timer::Forked);
             return None;

@@ -215,7 +215,6 @@ fn deletes_a_workload_of_a_removed_host() {
         cluster.kill_host(name);
     }
     cluster.workload_mut("vm").requested.desired = DesiredState::Deleted;
-    cluster.workload_mut("vm").requested.keeps_data = true;
     cluster.start_host("b");
     cluster.run_for(10);
     assert!(cluster.has_workload_record("vm"), "the record stays while host a has the disks");

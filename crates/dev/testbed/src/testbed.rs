@@ -183,6 +183,18 @@ impl Testbed {
         replicas
     }
 
+    /// The file of the first volume on `host` that is, or was last, labeled for workload `name`. It need not exist.
+    #[must_use]
+    pub fn volume_file(&self, host: usize, name: &str) -> Option<std::path::PathBuf> {
+        for entry in self.host_dir(host).join("volumes").read_dir().ok()?.flatten() {
+            let bytes = std::fs::read(entry.path().join("user.json")).unwrap_or_default();
+            if serde_json::from_slice(&bytes).is_ok_and(|user: serde_json::Value| user["workload"] == name) {
+                return Some(entry.path().join("data/volume.img"));
+            }
+        }
+        None
+    }
+
     /// The hosts of a workload's primary and of its backups, in this order.
     pub fn placement(&self, info: &WorkloadInfo) -> Result<Vec<usize>> {
         info.primary.iter().chain(&info.backups).map(|host| self.host_index(Some(host))).collect()

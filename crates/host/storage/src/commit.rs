@@ -10,7 +10,6 @@
 use crate::label::{DiskLabel, sidecar_path};
 use crate::volume::Volume;
 use pollux_api::DiskVersion;
-use pollux_api::spec::MachineKind;
 use pollux_codec::resync::FlushCount;
 use pollux_types::RequestId;
 use std::fs::{self, File};
@@ -18,26 +17,10 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+pub use pollux_api::DiskFormat;
+
 /// Appended to the image's file name.
 pub(crate) const SUFFIX: &str = ".pollux-commit";
-
-/// What a disk image contains.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum DiskFormat {
-    /// Whatever a VM has written.
-    #[default]
-    Raw,
-    /// A volume of a native workload, with checksums.
-    Volume,
-}
-
-impl DiskFormat {
-    /// Returns the format of the disks of a machine. The content does not decide, because a VM could imitate a volume.
-    #[must_use]
-    pub fn of(machine: MachineKind) -> Self {
-        if machine == MachineKind::Native { Self::Volume } else { Self::Raw }
-    }
-}
 
 /// Reads the commit number of an image that no workload writes. Returns `None` if a volume's metadata is damaged.
 #[must_use]
@@ -46,6 +29,12 @@ pub fn read(image: &Path, format: DiskFormat) -> Option<u64> {
         DiskFormat::Volume => Volume::open(image).ok()?.commit_number(),
         DiskFormat::Raw => Some(read_flushes(image).unwrap_or(0)),
     }
+}
+
+/// Gives a new copy of a VM's disk the commit number of its source, durably. Fails if the count cannot be written.
+pub fn set_flushes(file: &Path, count: u64) -> io::Result<()> {
+    let Some(mut counter) = FlushCounter::open(file)? else { return Ok(()) };
+    counter.set(FlushCount { count, next_request: 0 })
 }
 
 impl DiskLabel {

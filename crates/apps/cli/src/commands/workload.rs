@@ -45,7 +45,7 @@ pub struct RmArgs {
     /// Stop the workload first if it is running
     #[arg(short, long)]
     force: bool,
-    /// Also delete its anonymous volumes, or the disks of a VM; named volumes stay
+    /// Also delete its anonymous volumes, such as the disks of a VM; named volumes stay
     #[arg(short, long)]
     volumes: bool,
     /// Delete them without a question
@@ -220,11 +220,9 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     let workload = global.workload(&args.wait.name)?;
     let daemon = workload.daemon()?;
     let info = workload.info()?;
-    let earlier = daemon.copies(name)?;
-    let mut volumes = if info.spec.machine.volumes().is_empty() { Vec::new() } else { daemon.volumes(false)? };
+    let mut volumes = daemon.volumes(false)?;
     volumes.retain(|volume| volume.workload.as_ref() == Some(name));
-    let has_disks = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
-    let has_data = if volumes.is_empty() { has_disks } else { volumes.iter().any(|volume| volume.is_anonymous) };
+    let has_data = volumes.iter().any(|volume| volume.is_anonymous);
     if args.volumes && has_data && !args.yes && (args.force || info.desired != DesiredState::Running) {
         confirm(&format!("remove {name}"), "the last copy of its data would be deleted")?;
     }
@@ -244,14 +242,9 @@ pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     if args.wait.no_wait {
         return global.print_message(format_args!("{name}: being removed"));
     }
-    let is_new = |copy: &pollux_api::CopyInfo| {
-        earlier.iter().all(|old| (&old.host, &old.set_aside) != (&copy.host, &copy.set_aside))
-    };
-    let kept = daemon.copies(name).unwrap_or_default().into_iter().find(is_new);
-    let place = kept.and_then(|copy| Some(format!("; its data is kept on {} in {}", copy.host, copy.set_aside?)));
     volumes.retain(|volume| !(args.volumes && volume.is_anonymous));
     let names = volumes.into_iter().map(|volume| volume.name).reduce(|list, name| format!("{list}, {name}"));
-    let place = names.map(|names| format!("; its volumes stay: {names}")).or(place);
+    let place = names.map(|names| format!("; its volumes stay: {names}"));
     global.print_message(format_args!("{name}: removed{}", place.unwrap_or_default()))
 }
 

@@ -47,6 +47,10 @@ impl Target {
         self.cluster.host_dir(0).join(name)
     }
 
+    fn volume(&self, workload: &str) -> PathBuf {
+        self.cluster.volume_file(0, workload).expect("the host has a copy")
+    }
+
     fn replica(&self, name: &str) -> Process {
         let pid = self.cluster.replica(0, name).status().expect("query the replica").pid;
         Process { pid, log: self.path(&format!("workloads/{name}/log")) }
@@ -75,10 +79,12 @@ impl Target {
             format!("{verb} {}", self.path(name).display())
         };
         let link = process.log.with_file_name("link");
+        let other_volume = self.volume("other");
         vec![
             (on_file("read", "trust/key.pem"), has_landlock),
             (on_file("read", "record.key"), has_landlock),
-            (on_file("read", "workloads/other/volume0.img"), has_landlock),
+            (format!("read {}", other_volume.display()), has_landlock),
+            (format!("write {}", other_volume.with_file_name("planted").display()), has_landlock),
             (on_file("write", "workloads/other/planted"), has_landlock),
             (format!("read /proc/{daemon}/environ"), true),
             (on_file("chmod", "record.key"), true),
@@ -132,6 +138,12 @@ fn compromised_replica_and_gateway_gain_nothing() {
     let report = String::from_utf8_lossy(&doctor.stdout);
     assert_eq!(report.contains("Landlock confine replicas and the gateway\n"), is_complete, "{report}");
     assert!(target.succeeds(&target.replica("db"), "claims db"));
+    // A replica gets the directory of its volume's data, and not the records beside it.
+    let data = target.volume("other").with_file_name("");
+    assert!(target.succeeds(&target.replica("other"), &format!("write {}", data.join("own").display())));
+    let is_writable =
+        target.succeeds(&target.replica("other"), &format!("write {}", data.join("../user.json").display()));
+    assert_eq!(is_writable, KernelSupport::detect().landlock_version == 0);
     // `other` has a link to the same file.
     assert!(
         !target.succeeds(&target.replica("db"), &format!("write {}", target.path("workloads/db/rootfs.tar").display()))

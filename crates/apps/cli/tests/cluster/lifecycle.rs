@@ -197,7 +197,10 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     }
     let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 != 0);
     let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("workloads")));
-    let all = workload_files.chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
+    let volume_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("volumes")));
+    let all = workload_files
+        .chain(volume_files)
+        .chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
     assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);
 
     // The name of a changed secret shows nothing of its digest, and the same change restores a file that was lost.

@@ -46,8 +46,8 @@ fn needless_failover_keeps_the_files_of_the_old_primary() {
     let directory = cluster.host_dir(primary).join("workloads/vm");
     // An open file keeps its inode, so no replacement can get the same number.
     let mut files = Vec::new();
-    for name in [&machine.image_files()[0], &"volume0.img".into()] {
-        let path = directory.join(name);
+    let volume = cluster.volume_file(primary, "vm").expect("the host has a copy");
+    for path in [directory.join(&machine.image_files()[0]), volume] {
         files.push((std::fs::File::open(&path).expect("open a file of the workload"), path));
     }
     let pid = cluster.status(primary).pid;

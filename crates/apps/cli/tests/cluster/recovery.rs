@@ -143,7 +143,7 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let files = ["workloads", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
+    let files = ["workloads", "volumes", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
     // The replica is idle, and would be replaced if it were stopped too.
     let daemon = cluster.daemon_pid(primary);
     signal_process(daemon, Signal::STOP);
@@ -240,7 +240,7 @@ fn idle_copy_is_deleted_after_many_failovers_and_its_host_gets_a_new_one() {
     let [_, idle] = cluster.wait_for_primary_and_backup();
     counter.check(idle);
     cluster.run_ok(idle, &["cluster", "drain", &name(idle)]);
-    let image = cluster.host_dir(idle).join("workloads/vm/volume0.img");
+    let image = cluster.volume_file(idle, "vm").expect("the host has a copy");
     for _ in 0..8 {
         assert!(image.exists(), "a recent copy is kept");
         let [primary, _] = cluster.wait_for_primary_and_backup();
@@ -259,7 +259,7 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     counter.check(0);
-    std::fs::remove_file(cluster.host_dir(primary).join("workloads/vm/volume0.img")).expect("delete the image");
+    std::fs::remove_file(cluster.volume_file(primary, "vm").expect("the host has a copy")).expect("delete the image");
     // A change of the record makes the daemon read the directory at once.
     cluster.run_ok(0, &["apply", "--name", "vm", "--restart", "always"]);
     counter.wait_for(0, State::Degraded, "was deleted");

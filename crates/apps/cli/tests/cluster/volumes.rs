@@ -23,7 +23,7 @@ fn workload_reads_intact_data_from_a_block_that_is_damaged_on_one_replica() {
     let mut service = ServiceClient::connect(MachineKind::Native, address);
     for (name, side) in names.into_iter().zip([1, 0]) {
         let host = cluster.wait_for_primary_and_backup()[side];
-        damage(&cluster.host_dir(host).join("workloads/vm/volume0.img"), name.as_bytes());
+        damage(&cluster.volume_file(host, "vm").expect("the host has a copy"), name.as_bytes());
         // The session ends if the primary does, so the program runs in the background.
         let script = format!("trap '' HUP; {{ read line < /data/{name}; echo $line > /{name}; }} > /dev/null 2>&1 &");
         _ = cluster.run(0, &["exec", "vm", "/bin/sh", "-c", &script]);

@@ -26,7 +26,12 @@ fn start_with_files(cluster: &Cluster) -> Counter<'_> {
 }
 
 fn image(cluster: &Cluster, host: usize) -> PathBuf {
-    cluster.host_dir(host).join("workloads/vm/volume0.img")
+    cluster.volume_file(host, "vm").expect("the host has a copy")
+}
+
+/// Returns the path of [`image`] in the state directory.
+fn relative_volume_file(cluster: &Cluster, host: usize) -> String {
+    image(cluster, host).strip_prefix(cluster.host_dir(host)).unwrap().display().to_string()
 }
 
 /// Returns the offset of the intact block of `file` in the image of `host`.
@@ -96,7 +101,7 @@ fn soak_damage_is_repaired_by_a_resync_and_by_the_scrub_or_else_reported() {
     power_off(&cluster, &[backup]);
     damage(&cluster, primary, "a");
     damage(&cluster, backup, "b");
-    std::fs::remove_file(cluster.host_dir(backup).join("workloads/vm/volume0.img.pollux-changes")).unwrap();
+    std::fs::remove_file(image(&cluster, backup).with_added_extension("pollux-changes")).unwrap();
     counter.check(primary);
     cluster.restart(backup);
     assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
@@ -153,7 +158,7 @@ fn backup_whose_disk_has_lost_writes_takes_over_and_destroys_nothing() {
     }
     // Only a resync without the dirty map sends the older blocks. The workload writes nothing from here on.
     power_off(&cluster, &[primary]);
-    std::fs::remove_file(cluster.host_dir(primary).join("workloads/vm/volume0.img.pollux-changes")).unwrap();
+    std::fs::remove_file(image(&cluster, primary).with_added_extension("pollux-changes")).unwrap();
     let log = cluster.host_dir(backup).join("workloads/vm/log");
     eventually("the new primary has noticed it", || {
         std::fs::read_to_string(&log).ok()?.contains("lacks commits that were flushed").then_some(())
@@ -205,8 +210,10 @@ fn recover_from(cluster: &Cluster, backup: usize) {
 fn restored_host_and_disk_that_has_lost_writes_roll_nothing_back() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
-    for files in [&["workloads", "store.json"][..], &["workloads/vm/volume0.img"]] {
+    for is_whole_host in [true, false] {
         let [primary, backup] = cluster.wait_for_primary_and_backup();
+        let volume = relative_volume_file(&cluster, primary);
+        let files: &[&str] = if is_whole_host { &["workloads", "volumes", "store.json"] } else { &[&volume] };
         counter.check(0);
         save(&cluster, primary, files);
         counter.check(0);
@@ -236,7 +243,8 @@ fn older_disk_of_a_vm_rolls_nothing_back() {
     let cluster = Cluster::start(2);
     let mut client = cluster.run_workload(MachineKind::Riscv);
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let files = ["workloads/vm/disk0.img", "workloads/vm/disk0.img.pollux-commit"];
+    let disk = relative_volume_file(&cluster, primary);
+    let files = [&*disk, &format!("{disk}.pollux-commit")];
     let flushes = || pollux_storage::commit::read(&cluster.host_dir(primary).join(files[0]), Default::default());
     save(&cluster, primary, &files);
     let saved = flushes().expect("read the count");
@@ -261,7 +269,7 @@ fn clone_of_a_running_host_does_not_act() {
     let mut session = counter.session(0);
     let clone = cluster.directory().join("clone");
     std::fs::create_dir(&clone).unwrap();
-    for file in ["host.json", "record.key", "store.json", "trust", "workloads"] {
+    for file in ["host.json", "record.key", "store.json", "trust", "workloads", "volumes"] {
         copy_directory(&cluster, &format!("{}/{file}", name(0)), &format!("clone/{file}"));
     }
     let dir = pollux_daemon::HostDir(clone.clone());

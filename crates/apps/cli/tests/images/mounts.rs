@@ -137,7 +137,7 @@ fn copies_of_a_volume_are_repaired_and_reused_by_the_next_workload() {
     wait_for_copies(&cluster, 0, "data");
     let detached = [0, 1].map(|host| {
         let mut directories = cluster.host_dir(host).join("volumes").read_dir().expect("list the volumes");
-        directories.next().expect("the host has a copy").expect("read the entry").path().join("volume.img")
+        directories.next().expect("the host has a copy").expect("read the entry").path().join("data/volume.img")
     });
     let bytes = std::fs::read(&detached[0]).expect("read the image");
     let offset = bytes.windows(14).rposition(|window| window == b"from the image").expect("find the file's block");
@@ -152,7 +152,8 @@ fn copies_of_a_volume_are_repaired_and_reused_by_the_next_workload() {
     run("run -d --name second -v data:/data shell");
     assert_eq!(run("exec second cat /data/copy"), "from the image");
     for (host, image) in images.iter().enumerate() {
-        let attached = cluster.host_dir(host).join("workloads/second/volume0.img").metadata().expect("find the image");
+        let attached =
+            cluster.volume_file(host, "second").expect("the host has a copy").metadata().expect("find the image");
         assert_eq!(attached.ino(), image.metadata().expect("read the inode").ino(), "host {host} has got a new image");
     }
 }

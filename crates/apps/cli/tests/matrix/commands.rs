@@ -336,7 +336,7 @@ fn verify(s: &mut TestWorkload<'_>) {
 fn snapshot(s: &mut TestWorkload<'_>) {
     let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
     s.cluster.run_ok(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("the value is a path")]);
-    let original = s.cluster.host_dir(s.hosts[0]).join("workloads/vm/disk0.img");
+    let original = s.cluster.volume_file(s.hosts[0], "vm").expect("the host has a copy");
     let [copy, original] =
         [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("access the disk image"));
     assert!(copy == original && copy.iter().any(|byte| *byte != 0));

@@ -13,8 +13,9 @@
 //!  audit.log     the requests that would change something
 //!  denied.log    those of them that a token with the role `read` has sent
 //!  trust/        the host's key and its known peers
-//!  workloads/NAME/  a workload's files and log, and the lock that its replica holds
-//!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
+//!  workloads/    each workload's boot files and log, and the lock that its replica holds
+//!  volumes/      the host's copy of each volume
+//!  set-aside/    copies of disks that were replaced, and may have writes that the current ones lack
 //!  network/      the gateway's plan, sockets and log
 //!  run/          the sockets of the replicas, and those at which connections are passed on
 //!  daemon.sock   the socket of the daemon

@@ -1,4 +1,4 @@
-//! The files in a workload's directory: its disks and their labels, its boot files, and the output of earlier runs.
+//! The files of a workload on this host: its boot files, the output of earlier runs, and its volumes as one set of disks.
 //!
 //! Invariant: disks are deleted only at an operator's request, or if two other copies contain them. In every other
 //! case they are *set aside*: moved to a directory of their own, which only `pollux volume rm` deletes.
@@ -10,7 +10,7 @@ use crate::host::remote;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::{Error, Request, Response};
-use pollux_cluster::{DiskCopy, Lineage, SetAsideCopy, WorkloadName};
+use pollux_cluster::{Attachment, DiskCopy, Lineage, SetAsideCopy, WorkloadName};
 use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
 use pollux_replica::ErrorExt;
@@ -18,7 +18,6 @@ use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::image::DiskImage;
 use pollux_storage::{label, undo};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
@@ -31,7 +30,7 @@ const RECORD_FILE: &str = "record.json";
 /// Exists while the disks may have a generation that a restored store does not know.
 const RESTORE_MARKER: &str = "predates-restore";
 /// Describes the disks in a directory that was set aside.
-pub(crate) const COPY_FILE: &str = "copy.json";
+const COPY_FILE: &str = "copy.json";
 /// How many copies that were set aside a host reports.
 const MAX_REPORTED_COPIES: usize = 200;
 /// A log file is rotated at this size. One old file is kept.
@@ -88,7 +87,7 @@ impl ReplicaProcess {
         let mut lines = bytes.split(|byte| *byte == b'\n');
         let json = lines.next()?;
         let tag = lines.next()?;
-        if !RecordKey::read(&self.key_file).ok()?.verify(&self.name().0, json, tag) {
+        if !RecordKey::read(&self.host.state_key_path()).ok()?.verify(&self.name().0, json, tag) {
             return None;
         }
         serde_json::from_slice(json).ok()
@@ -97,13 +96,21 @@ impl ReplicaProcess {
     /// Writes the copy of the record to `directory`, which is this workload's or will become it.
     fn write_record(&self, directory: &Path, record: &WorkloadRecord) -> io::Result<()> {
         let json = serde_json::to_string(record)?;
-        let tag = RecordKey::read(&self.key_file)?.sign(&self.name().0, json.as_bytes());
+        let tag = RecordKey::read(&self.host.state_key_path())?.sign(&self.name().0, json.as_bytes());
         pollux_fs::replace(&directory.join(RECORD_FILE), 0o600, format!("{json}\n{tag}\n").as_bytes())
     }
 
     /// Whether the directory belongs to the record with this `id`.
     pub(crate) fn belongs_to(&self, id: u64) -> bool {
         self.saved_record().is_some_and(|record| record.id == id)
+    }
+
+    /// Fails unless the host's copy of the record lists `attachment`. Only that makes a volume one of the disks.
+    pub(crate) fn require_saved(&self, attachment: &Attachment) -> io::Result<()> {
+        if self.saved_record().is_none_or(|saved| !saved.state.attached.contains(attachment)) {
+            return Err(io::Error::other(format!("cannot save the record of {}", self.name())));
+        }
+        Ok(())
     }
 
     /// Replaces the host's copy of the record, and removes the boot files that only the old one names.
@@ -131,14 +138,34 @@ impl ReplicaProcess {
         }
     }
 
+    /// Returns the file of this host's copy of a volume, if it exists and is labeled for the workload.
+    pub(crate) fn volume_file(&self, attachment: &Attachment) -> Option<PathBuf> {
+        let file = self.host.volume_file(&attachment.key());
+        (self.host.is_labeled_for(self.name(), attachment) && file.exists()).then_some(file)
+    }
+
+    /// Like [`Self::volume_file`], if the file has the right length.
+    pub(crate) fn complete_volume_file(&self, record: &WorkloadRecord, attachment: &Attachment) -> Option<PathBuf> {
+        let file = self.volume_file(attachment)?;
+        let bytes = file.metadata().ok()?.len();
+        let is_complete = match record.spec.machine.disk_format() {
+            DiskFormat::Raw => bytes == attachment.image_bytes,
+            // A resize extends the file.
+            DiskFormat::Volume => bytes >= attachment.image_bytes,
+        };
+        is_complete.then_some(file)
+    }
+
+    /// Returns the results of [`Self::volume_file`] for all volumes of `record`.
+    pub(crate) fn volume_files(&self, record: &WorkloadRecord) -> Vec<PathBuf> {
+        record.state.attached.iter().filter_map(|attachment| self.volume_file(attachment)).collect()
+    }
+
     /// Reads the labels of the disks. Returns `None` if the workload has no data, or if a disk is missing.
     pub(crate) fn read_copy(&self, record: &WorkloadRecord, is_dead: bool) -> Option<DiskCopy> {
         let predates_restore = self.directory().join(RESTORE_MARKER).exists();
-        let read = |file: &PathBuf| {
-            let path = self.directory().join(file);
-            if !record.has_file(self.directory(), file) {
-                return None;
-            }
+        let read = |attachment: &Attachment| {
+            let path = self.complete_volume_file(record, attachment)?;
             let modified = path.metadata().ok()?.modified().ok()?;
             let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
             let written_ms = if is_dead { written_ms } else { None };
@@ -159,15 +186,13 @@ impl ReplicaProcess {
                 _ => DiskCopy { is_incomplete: self.was_backup(), versions: vec![Default::default()], ..unlabeled },
             })
         };
-        let files = record.data_files();
-        let disks = Vec::from_iter(files.iter().map(read));
+        let disks = Vec::from_iter(record.state.attached.iter().map(read));
         let labeled = disks.iter().flatten().filter(|disk| disk.generation > 0).min_by_key(|disk| disk.generation);
         let mut copies = Vec::new();
-        for (file, disk) in files.iter().zip(&disks) {
+        for (attachment, disk) in record.state.attached.iter().zip(&disks) {
             let has_label = disk.as_ref().is_some_and(|disk| disk.generation > 0);
-            let attached_after = record.attached_at(file).map_or(0, |attached| attached.after_generation);
             // A copy is complete without a volume that was attached after its last run.
-            match labeled.filter(|labeled| !has_label && labeled.generation <= attached_after) {
+            match labeled.filter(|labeled| !has_label && labeled.generation <= attachment.after_generation) {
                 Some(labeled) => {
                     let version = disk.as_ref().map(|disk| disk.versions[0].clone()).unwrap_or_default();
                     let must_be_kept = disk.as_ref().is_some_and(|disk| disk.must_be_kept);
@@ -190,20 +215,19 @@ impl ReplicaProcess {
     /// Ends a resync that the last process has left unfinished. No process may be running. Call it before the disks are
     /// judged, relabeled or moved.
     pub(crate) fn recover_disks(&self, record: &WorkloadRecord) {
-        let images = Vec::from_iter(record.data_files().iter().map(|file| self.directory().join(file)));
-        if let Err(error) = undo::recover(&images) {
+        let files = self.volume_files(record);
+        if let Err(error) = undo::recover(&files) {
             tracing::warn!(workload = %self.name(), "{error}");
         }
-        let is_usable = |image: &PathBuf| matches!(label::read(image), Ok(Some(label)) if !label.unfinished);
-        if !self.was_backup() || !images.iter().any(is_usable) {
+        let is_usable = |file: &PathBuf| matches!(label::read(file), Ok(Some(label)) if !label.unfinished);
+        if !self.was_backup() || !files.iter().any(is_usable) {
             return;
         }
-        // A backup creates a blank image for a volume that its copy lacks. That image would count as damaged.
-        for file in record.state.attached.iter().map(records::volume_file) {
-            let image = self.directory().join(file);
-            let is_unlabeled = matches!(label::read(&image), Ok(None));
-            if is_unlabeled && DiskImage::open(&image, true, true).is_ok_and(|image| image.is_blank()) {
-                warn_unless_missing("remove", &image, fs::remove_file(&image));
+        // A backup creates a blank file for a volume that its copy lacks. That file would count as damaged.
+        for file in files {
+            let is_unlabeled = matches!(label::read(&file), Ok(None));
+            if is_unlabeled && DiskImage::open(&file, true, true).is_ok_and(|disk| disk.is_blank()) {
+                warn_unless_missing("remove", &file, fs::remove_file(&file));
             }
         }
     }
@@ -214,46 +238,34 @@ impl ReplicaProcess {
         if copy.is_incomplete {
             return Some(copy);
         }
-        let format = DiskFormat::of(record.spec.machine.kind());
-        for (file, version) in record.data_files().into_iter().zip(&mut copy.versions) {
-            let image = self.directory().join(file);
-            version.commit = if image.exists() { cache.read(image, format) } else { Some(0) };
+        let format = record.spec.machine.disk_format();
+        for (attachment, version) in record.state.attached.iter().zip(&mut copy.versions) {
+            version.commit = self.volume_file(attachment).map_or(Some(0), |file| cache.read(file, format));
             copy.is_damaged |= version.commit.is_none();
         }
         Some(copy)
     }
 
-    /// Returns whether the disks are volumes, and a join can judge each image that exists by its own label.
+    /// Returns whether a resync can judge each volume file that exists by its own label.
     pub(crate) fn has_only_labeled_volumes(&self, record: &WorkloadRecord) -> bool {
-        for file in record.state.attached.iter().map(records::volume_file) {
-            let image = self.directory().join(&file);
-            let is_labeled = matches!(label::read(&image), Ok(Some(label)) if !label.keep);
-            if image.exists() && !(is_labeled && record.has_file(self.directory(), &file)) {
+        for attachment in &record.state.attached {
+            let Some(file) = self.volume_file(attachment) else { continue };
+            let is_labeled = matches!(label::read(&file), Ok(Some(label)) if !label.keep);
+            if !is_labeled || self.complete_volume_file(record, attachment).is_none() {
                 return false;
             }
         }
-        !record.state.attached.is_empty()
-    }
-
-    /// Describes disks that are about to be set aside. A host reports many of those, so it omits their lineages.
-    fn describe_old_copy(&self, record: &WorkloadRecord) -> Option<DiskCopy> {
-        self.recover_disks(record);
-        let mut copy = self.read_idle_copy(record, &mut CommitCache::default())?;
-        for version in &mut copy.versions {
-            version.lineage = Lineage::default();
-        }
-        Some(copy)
+        true
     }
 
     /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
     pub(crate) fn label_as_backup(&self) -> Result<(), Error> {
         let Some(record) = self.saved_record() else { return Ok(()) };
         self.recover_disks(&record);
-        for file in record.data_files() {
-            let image = self.directory().join(file);
-            if let Ok(Some(mut label)) = label::read(&image) {
+        for file in self.volume_files(&record) {
+            if let Ok(Some(mut label)) = label::read(&file) {
                 label.primary = false;
-                label::write(&image, &label).map_err(|error| Error::from_chain(&error))?;
+                label::write(&file, &label).map_err(|error| Error::from_chain(&error))?;
             }
         }
         Ok(())
@@ -272,85 +284,92 @@ impl ReplicaProcess {
     }
 
     /// Sets the disks aside with their labels, unless they are an incomplete join. Returns their new directory.
-    pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
-        let files = record.data_files();
-        let copy = self.describe_old_copy(record);
-        let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
+    pub(crate) fn set_aside(&self, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
+        self.recover_disks(record);
+        let copy = self.read_idle_copy(record, &mut CommitCache::default());
         let is_useless = |copy: &DiskCopy| copy.is_incomplete && !copy.is_from_primary && !copy.must_be_kept;
-        if images.is_empty() || copy.as_ref().is_some_and(is_useless) {
+        if self.volume_files(record).is_empty() || copy.as_ref().is_some_and(is_useless) {
             return Ok(None);
         }
-        let target = self.move_aside(dir, &images, &copy.unwrap_or_default())?;
+        let target = self.host.create_set_aside_dir(self.name(), copy.unwrap_or_default())?;
+        for attachment in &record.state.attached {
+            if let Some(file) = self.volume_file(attachment) {
+                move_volume_file(&file, &target.join(format!("{}.img", attachment.name)))?;
+            }
+        }
         self.set_predates_restore(false)?;
         Ok(Some(target))
     }
 
     /// Deletes the disks and their labels. No process may be running.
     pub(crate) fn delete_copy(&self, record: &WorkloadRecord) -> io::Result<()> {
-        let files = record.data_files();
-        for name in with_sidecars(self.directory(), &Vec::from_iter(files.iter()))? {
-            fs::remove_file(self.directory().join(name))?;
+        for file in self.volume_files(record) {
+            remove_volume_file(&file)?;
         }
-        pollux_fs::sync_parent(&self.directory().join(RECORD_FILE))
-    }
-
-    /// Moves `images` to a new directory in `set-aside/`, which it returns. `copy` describes them.
-    fn move_aside(&self, dir: &HostDir, images: &[&PathBuf], copy: &DiskCopy) -> io::Result<PathBuf> {
-        let target = dir.new_set_aside_path(self.name())?;
-        DirBuilder::new().mode(0o700).create(&target)?;
-        pollux_fs::sync_parent(&target)?;
-        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(copy)?)?;
-        for image in images {
-            move_image(&self.directory().join(image), &target.join(image))?;
-        }
-        Ok(target)
+        Ok(())
     }
 }
 
-/// Returns those of `images` that are in `directory`, and their labels, dirty maps, undo logs and counts of flushes.
-fn with_sidecars(directory: &Path, images: &[&PathBuf]) -> io::Result<Vec<OsString>> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let name = entry?.file_name();
-        // Those files have the image's name with a suffix.
-        if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
-            names.push(name);
+/// Returns the label, the dirty map and the other files that belong to the volume `file`.
+fn sidecars(file: &Path) -> io::Result<Vec<PathBuf>> {
+    let prefix = file.with_added_extension("pollux");
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(file.parent().expect("a volume file is in a directory"))? {
+        let path = entry?.path();
+        if path.as_os_str().as_encoded_bytes().starts_with(prefix.as_os_str().as_encoded_bytes()) {
+            paths.push(path);
         }
     }
-    // The image goes first, so that it never remains without its label.
-    names.sort();
-    Ok(names)
+    // The label comes first, so that it is gone before the files on which its meaning depends.
+    paths.sort();
+    Ok(paths)
 }
 
-/// Returns the label, the dirty map and the other files that belong to `image`.
-fn sidecars(image: &Path) -> io::Result<Vec<PathBuf>> {
-    let directory = image.parent().expect("an image is in a directory");
-    let name = PathBuf::from(image.file_name().expect("an image has a name")).with_added_extension("pollux");
-    let paths = with_sidecars(directory, &[&name])?.into_iter().map(|file| directory.join(file));
-    Ok(paths.collect())
-}
-
-pub(crate) fn remove_sidecars(image: &Path) -> io::Result<()> {
-    for sidecar in sidecars(image)? {
+fn remove_sidecars(file: &Path) -> io::Result<()> {
+    for sidecar in sidecars(file)? {
         fs::remove_file(sidecar)?;
     }
-    pollux_fs::sync_parent(image)
+    pollux_fs::sync_parent(file)
 }
 
-/// Moves an image with one rename. It has its label before and afterwards. Fails if `to` exists.
-pub(crate) fn move_image(from: &Path, to: &Path) -> io::Result<()> {
+/// Gives the volume file `to` the sidecars of `from`. It gets the label last.
+fn link_sidecars(from: &Path, to: &Path) -> io::Result<()> {
+    for sidecar in sidecars(from)?.into_iter().rev() {
+        let suffix = &sidecar.as_os_str().as_encoded_bytes()[from.as_os_str().len()..];
+        let mut target = to.as_os_str().to_owned();
+        target.push(&*String::from_utf8_lossy(suffix));
+        fs::hard_link(&sidecar, target)?;
+        pollux_fs::sync_parent(to)?;
+    }
+    Ok(())
+}
+
+/// Deletes a volume file, which never remains without its label.
+pub(crate) fn remove_volume_file(file: &Path) -> io::Result<()> {
+    fs::remove_file(file)?;
+    remove_sidecars(file)
+}
+
+/// Replaces the volume file `to` with `from`. After a crash, `to` is one of the two, and has its own label or none.
+pub(crate) fn replace_volume_file(from: &Path, to: &Path) -> io::Result<()> {
+    if !to.try_exists()? {
+        return move_volume_file(from, to);
+    }
+    remove_sidecars(to)?;
+    fs::rename(from, to)?;
+    pollux_fs::sync_parent(to)?;
+    link_sidecars(from, to)?;
+    remove_sidecars(from)
+}
+
+/// Moves a volume file with one rename. It has its label before and afterwards. Fails if `to` exists.
+pub(crate) fn move_volume_file(from: &Path, to: &Path) -> io::Result<()> {
     if to.try_exists()? {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{} exists", to.display())));
     }
     // An interrupted move or deletion may have left some.
     remove_sidecars(to)?;
-    for sidecar in sidecars(from)? {
-        let suffix = &sidecar.as_os_str().as_encoded_bytes()[from.as_os_str().len()..];
-        let mut target = to.as_os_str().to_owned();
-        target.push(&*String::from_utf8_lossy(suffix));
-        fs::hard_link(&sidecar, target)?;
-    }
-    pollux_fs::sync_parent(to)?;
+    link_sidecars(from, to)?;
     fs::rename(from, to)?;
     pollux_fs::sync_parent(to)?;
     remove_sidecars(from)
@@ -365,7 +384,7 @@ pub(crate) struct WorkloadDirectories {
 
 impl WorkloadDirectories {
     /// Makes the directory belong to `record`. A new directory gets the files in `staged`. The directory of an earlier
-    /// workload is set aside, because it may hold the only copy of a disk.
+    /// workload is set aside, because it may hold the only copy of a boot file or a history.
     pub(crate) fn prepare(&mut self, record: &WorkloadRecord, staged: Option<&Path>) -> io::Result<()> {
         let process = self.dir.replica(&record.state.name);
         if process.belongs_to(record.id) {
@@ -376,13 +395,16 @@ impl WorkloadDirectories {
         }
         let empty = self.dir.create_staging_dir()?;
         let staged = staged.unwrap_or(empty.path());
-        if !process.key_file.try_exists()? {
-            pollux_fs::replace(&process.key_file, 0o600, &RecordKey::generate()?.0)?;
+        if !self.dir.state_key_path().try_exists()? {
+            pollux_fs::replace(&self.dir.state_key_path(), 0o600, &RecordKey::generate()?.0)?;
         }
         process.write_record(staged, record)?;
         if process.directory().exists() {
-            let copy = process.saved_record().and_then(|old| process.describe_old_copy(&old)).unwrap_or_default();
-            process.write_json(COPY_FILE, &copy)?;
+            if let Some(old) = process.saved_record() {
+                // Only that record says which volumes must be rolled back together.
+                process.recover_disks(&old);
+            }
+            process.write_json(COPY_FILE, &DiskCopy::default())?;
             let target = self.dir.new_set_aside_path(process.name())?;
             tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
             fs::rename(process.directory(), &target)?;
@@ -409,13 +431,26 @@ impl IdleVolumes {
 
 impl HostDir {
     /// Returns the unused path `set-aside/NAME@TIME`.
-    pub(crate) fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
+    fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.path().join("set-aside"))?;
         let mut time_ms = records::now_ms();
         while self.set_aside_path(name, time_ms).exists() {
             time_ms += 1;
         }
         Ok(self.set_aside_path(name, time_ms))
+    }
+
+    /// Creates and returns a directory in `set-aside/`, for the volume files that `copy` describes.
+    pub(crate) fn create_set_aside_dir(&self, name: &WorkloadName, mut copy: DiskCopy) -> io::Result<PathBuf> {
+        // A host reports many such copies.
+        for version in &mut copy.versions {
+            version.lineage = Lineage::default();
+        }
+        let target = self.new_set_aside_path(name)?;
+        DirBuilder::new().mode(0o700).create(&target)?;
+        pollux_fs::sync_parent(&target)?;
+        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy)?)?;
+        Ok(target)
     }
 
     pub(crate) fn set_aside_path(&self, name: &WorkloadName, time_ms: u64) -> PathBuf {
@@ -555,16 +590,21 @@ mod tests {
     }
 
     #[test]
-    fn image_moves_with_its_own_sidecars_and_overwrites_no_image() {
+    fn volume_file_moves_with_its_own_sidecars_and_overwrites_another_only_on_request() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name| directory.path().join(name);
         for name in ["a.img", "a.img.pollux", "b.img.pollux", "b.img.pollux-changes", "c.img"] {
             fs::write(path(name), name).unwrap();
         }
-        assert!(move_image(&path("a.img"), &path("c.img")).is_err());
-        move_image(&path("a.img"), &path("b.img")).unwrap();
+        assert!(move_volume_file(&path("a.img"), &path("c.img")).is_err());
+        move_volume_file(&path("a.img"), &path("b.img")).unwrap();
         assert_eq!(fs::read_to_string(path("b.img.pollux")).unwrap(), "a.img.pollux");
         assert_eq!(fs::read_to_string(path("c.img")).unwrap(), "c.img");
         assert_eq!(directory.path().read_dir().unwrap().count(), 3);
+        fs::write(path("c.img.pollux-changes"), "").unwrap();
+        replace_volume_file(&path("b.img"), &path("c.img")).unwrap();
+        assert_eq!(fs::read_to_string(path("c.img")).unwrap(), "a.img");
+        assert_eq!(fs::read_to_string(path("c.img.pollux")).unwrap(), "a.img.pollux");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -64,20 +64,14 @@ pub(crate) struct ReplicaProcess {
     name: WorkloadName,
     directory: PathBuf,
     socket: PathBuf,
-    /// The file with the key that authenticates the copy of the record.
-    pub(super) key_file: PathBuf,
+    pub(super) host: HostDir,
 }
 
 impl HostDir {
     /// Returns the directory and the process of workload `name` on this host. Neither need exist.
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
         let socket = paths::socket(&paths::host_run_dir(self.path()), &name.0);
-        ReplicaProcess {
-            name: name.clone(),
-            directory: self.workload_dir(&name.0),
-            socket,
-            key_file: self.state_key_path(),
-        }
+        ReplicaProcess { name: name.clone(), directory: self.workload_dir(&name.0), socket, host: self.clone() }
     }
 }
 
@@ -379,7 +373,7 @@ mod tests {
             name: WorkloadName("castor".into()),
             directory: directory.into(),
             socket: directory.join("castor.sock"),
-            key_file: directory.join("state.key"),
+            host: HostDir(directory.into()),
         }
     }
 

@@ -4,8 +4,9 @@
 //! lock is held only while local files are read, so no thread waits for the holder of a reservation.
 
 use crate::host::config::HostDir;
+use crate::host::process::ReplicaProcess;
 use crate::store::records::{self, WorkloadRecord};
-use pollux_api::spec::{MachineKind, Volume};
+use pollux_api::spec::Volume;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::space::{Budget, Promise, VolumeCapacity, bytes_for_backup, volume_bytes};
 use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadName};
@@ -26,46 +27,36 @@ pub(crate) fn allocated_bytes(file: &Path) -> u64 {
 }
 
 impl WorkloadRecord {
-    /// Returns the length with which the image `file` was created, or 0 if it is unknown.
-    pub(crate) fn image_bytes(&self, file: &Path) -> u64 {
-        self.created_bytes(file).unwrap_or(0)
+    /// Returns the length in bytes with which `file` was created, or 0 if it is unknown.
+    pub(crate) fn file_bytes(&self, file: &Path) -> u64 {
+        self.files.get(file).copied().unwrap_or(0)
     }
 
-    fn file_of(&self, volume: &Volume) -> Option<PathBuf> {
-        let mut attached = self.state.attached.iter();
-        attached.find(|attachment| volume.name.as_ref() == Some(&attachment.name)).map(records::volume_file)
+    /// Returns the file of the volume `name`, if it is one of the disks of `process`.
+    fn local_file(&self, name: Option<&str>, process: Option<&ReplicaProcess>) -> Option<PathBuf> {
+        process?.volume_file(self.attachment(name?)?)
     }
 
-    /// Returns what is known about the capacity of `volume`, from this record and from its image in `directory`.
-    pub(crate) fn capacity_of(&self, volume: &Volume, directory: Option<&Path>) -> VolumeCapacity {
-        let mut capacity =
-            VolumeCapacity { initial: volume.capacity(), requested: None, stored: None, grows: volume.size.is_none() };
-        if let Some(file) = self.file_of(volume) {
-            capacity.requested = self.capacities.get(&file).copied();
-            capacity.stored = directory.and_then(|directory| read_capacity(&directory.join(file)));
+    /// Returns what is known about the capacity of `volume`, from this record and from the copy of `process`.
+    pub(crate) fn capacity_of(&self, volume: &Volume, process: Option<&ReplicaProcess>) -> VolumeCapacity {
+        let attachment = volume.name.as_deref().and_then(|name| self.attachment(name));
+        VolumeCapacity {
+            initial: volume.capacity(),
+            requested: attachment.and_then(|attachment| self.capacities.get(&attachment.id).copied()),
+            stored: self.local_file(volume.name.as_deref(), process).and_then(|file| read_capacity(&file)),
+            grows: volume.size.is_none(),
         }
-        capacity
     }
 
-    fn vm_disks(&self) -> Vec<PathBuf> {
-        if self.spec.machine.kind() == MachineKind::Native { Vec::new() } else { self.data_files() }
-    }
-
-    /// Returns the promise to the disks of a VM in `directory`.
-    pub(crate) fn promise_to_vm_disks(&self, directory: &Path) -> Promise {
+    fn promise(&self, process: &ReplicaProcess, is_idle: bool) -> Promise {
+        let allocated = |name| self.local_file(name, Some(process)).map_or(0, |file| allocated_bytes(&file));
         let mut promise = Promise::default();
-        for file in self.vm_disks() {
-            promise.add_disk(self.image_bytes(&file), allocated_bytes(&directory.join(&file)));
+        for disk in records::vm_volumes(&self.spec) {
+            promise.add_disk(self.file_bytes(disk), allocated(disk.to_str()));
         }
-        promise
-    }
-
-    fn promise(&self, directory: &Path, is_idle: bool) -> Promise {
-        let mut promise = self.promise_to_vm_disks(directory);
         for volume in self.spec.machine.volumes() {
-            let capacity = self.capacity_of(volume, Some(directory)).promised(is_idle);
-            let allocated = self.file_of(volume).map_or(0, |file| allocated_bytes(&directory.join(file)));
-            promise.add_disk(volume_bytes(capacity), allocated);
+            let capacity = self.capacity_of(volume, Some(process)).promised(is_idle);
+            promise.add_disk(volume_bytes(capacity), allocated(volume.name.as_deref()));
         }
         promise
     }
@@ -184,16 +175,15 @@ impl HostSpace {
         let mut budget = Budget::default();
         for record in saved {
             let state = &record.state;
-            let files = record.data_files();
-            if files.is_empty() && record.spec.machine.volumes().is_empty() {
+            if state.attached.is_empty() && records::volume_names(&record.spec).is_empty() {
                 continue;
             }
             let process = self.dir.replica(&state.name);
             let is_home = state.home == self.host && state.requested.desired != DesiredState::Deleted;
             let is_in_use = is_home && state.requested.desired == DesiredState::Running || !process.is_dead();
-            // A new workload or a new backup has no image yet.
-            if is_home || is_in_use || files.iter().any(|file| process.directory().join(file).exists()) {
-                budget.promises.insert(state.name.clone(), record.promise(process.directory(), !is_in_use));
+            // A new workload or a new backup has no copy yet.
+            if is_home || is_in_use || !process.volume_files(record).is_empty() {
+                budget.promises.insert(state.name.clone(), record.promise(&process, !is_in_use));
             }
         }
         let free_bytes = self.dir.space()?.free.0;
@@ -241,17 +231,17 @@ impl HostSpace {
     pub(crate) fn reserve_backup(&self, view: &ClusterView, record: &WorkloadRecord) -> Result<Reservation, Error> {
         let name = &record.state.name;
         let process = self.dir.replica(name);
-        let directory = process.belongs_to(record.id).then_some(process.directory());
+        let local = process.belongs_to(record.id).then_some(&process);
         let mut wanted = Promise::default();
         let mut present = Promise::default();
-        for file in record.vm_disks() {
-            wanted.add_disk(record.image_bytes(&file), 0);
-            if directory.is_some_and(|directory| record.has_file(directory, &file)) {
-                present.add_disk(record.image_bytes(&file), 0);
+        for disk in records::vm_volumes(&record.spec) {
+            wanted.add_disk(record.file_bytes(disk), 0);
+            if record.local_file(disk.to_str(), local).is_some() {
+                present.add_disk(record.file_bytes(disk), 0);
             }
         }
         for volume in record.spec.machine.volumes() {
-            let mut capacity = record.capacity_of(volume, directory);
+            let mut capacity = record.capacity_of(volume, local);
             if let Some(stored) = volume.name.as_ref().and_then(|name| view.volumes.get(name))
                 && stored.copies.contains_key(&self.host)
             {
@@ -268,7 +258,7 @@ impl HostSpace {
         let images = self.dir.list_images();
         for (file, digest) in &record.digests {
             if !images.contains(digest) && !record.has_file(process.directory(), file) {
-                request.bytes = request.bytes.saturating_add(record.image_bytes(file));
+                request.bytes = request.bytes.saturating_add(record.file_bytes(file));
             }
         }
         self.reserve(request, "a backup")

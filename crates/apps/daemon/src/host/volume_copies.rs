@@ -1,60 +1,102 @@
 //! This host's copies of volumes. `pollux-cluster` decides what happens to them.
 //!
 //! ```text
-//!  volumes/NAME@ID/volume.json     the host's own copy of the record
-//!  volumes/NAME@ID/volume.img      the image, while no workload has it
-//!  volumes/NAME@ID/incoming.img    an image that has just arrived
-//!  workloads/WORKLOAD/volumeN.img        the image, while that workload has it
+//!  volumes/NAME@ID/volume.json        the host's own copy of the record
+//!  volumes/NAME@ID/user.json          the workload for which the copy is labeled
+//!  volumes/NAME@ID/data/volume.img    the copy, with its label and its dirty map
 //! ```
 //!
-//! Invariant: an image moves with one rename, overwrites no other, and has its label before and afterwards.
+//! The replica of that workload gets `data/`, and nothing else of this directory.
+//!
+//! Invariant: `user.json` exists only while the copy is missing, or its label has a generation of that workload.
 
 use crate::host::config::HostDir;
-use crate::host::files::{COPY_FILE, move_image, remove_sidecars};
-use crate::store::records::volume_file;
+use crate::host::files::{move_volume_file, remove_volume_file, replace_volume_file};
 use pollux_cluster::{
-    DiskCopy, DiskVersion, ImageLocation, Integrity, Lineage, LocalImage, LocalVolume, VolumeContent, VolumeKey,
-    VolumeRecord, WorkloadName, WorkloadState,
+    Attachment, DiskCopy, DiskFormat, HostName, Integrity, LocalCopy, LocalVolume, VolumeContent, VolumeKey,
+    VolumeRecord, VolumeUser, WorkloadName, WorkloadState,
 };
-use pollux_storage::label::{self, LabelError};
+use pollux_storage::label::{self, DiskLabel, LabelError};
 use pollux_storage::volume::{Volume, VolumeError};
-use pollux_storage::{scrub, undo};
+use pollux_storage::{commit, scrub, undo};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
-const DETACHED_FILE: &str = "volume.img";
-const INCOMING_FILE: &str = "incoming.img";
 const RECORD_FILE: &str = "volume.json";
+const USER_FILE: &str = "user.json";
+const DATA_DIRECTORY: &str = "data";
+/// The name of a copy, also in a staging directory.
+pub(crate) const VOLUME_FILE: &str = "volume.img";
 
-/// Changes whenever an image is written or replaced, but not when it is moved.
+/// Changes whenever a file is written or replaced, but not when it is moved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct ImageId {
+pub(crate) struct FileId {
     inode: u64,
     modified: SystemTime,
 }
 
-impl ImageId {
-    pub(crate) fn of(image: &Path) -> io::Result<Self> {
-        let metadata = image.metadata()?;
+impl FileId {
+    pub(crate) fn of(file: &Path) -> io::Result<Self> {
+        let metadata = file.metadata()?;
         Ok(Self { inode: metadata.ino(), modified: metadata.modified()? })
     }
 }
 
-/// Reads the metadata of an image that no workload writes. The version has only its commit number.
-pub(crate) fn read_content(image: &Path) -> Result<VolumeContent, VolumeError> {
-    let volume = Volume::open(image)?;
-    let usage = volume.usage();
-    Ok(VolumeContent {
-        version: DiskVersion { commit: volume.commit_number(), ..DiskVersion::default() },
-        image_bytes: image.metadata().map_err(|source| VolumeError::File { path: image.into(), source })?.len(),
-        capacity_bytes: usage.capacity,
-        used_bytes: usage.used,
-        allocated_bytes: usage.on_disk,
-    })
+/// The content of [`USER_FILE`].
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct UserRecord {
+    workload: WorkloadName,
+    /// See [`Attachment::since_ms`].
+    since_ms: u64,
+}
+
+impl UserRecord {
+    fn new(workload: &WorkloadName, attachment: &Attachment) -> Self {
+        Self { workload: workload.clone(), since_ms: attachment.since_ms }
+    }
+
+    /// Returns this ownership of the volume `key`, if the record `saved` of the workload lists it.
+    fn attachment_in<'a>(&self, saved: &'a WorkloadState, key: &VolumeKey) -> Option<&'a Attachment> {
+        saved.attached.iter().find(|attachment| attachment.id == key.id && attachment.since_ms == self.since_ms)
+    }
+}
+
+/// Reads the metadata of a volume file that no workload writes. The version has only its commit number.
+pub(crate) fn read_content(file: &Path, format: DiskFormat) -> Result<VolumeContent, VolumeError> {
+    let metadata = file.metadata().map_err(|source| VolumeError::File { path: file.into(), source })?;
+    let mut content = VolumeContent { image_bytes: metadata.len(), ..VolumeContent::default() };
+    match format {
+        DiskFormat::Raw => {
+            content.version.commit = commit::read(file, format);
+            content.capacity_bytes = metadata.len();
+            content.allocated_bytes = metadata.blocks().saturating_mul(512);
+            content.used_bytes = content.allocated_bytes.min(metadata.len());
+        }
+        DiskFormat::Volume => {
+            let volume = Volume::open(file)?;
+            let usage = volume.usage();
+            content.version.commit = volume.commit_number();
+            content.capacity_bytes = usage.capacity;
+            content.allocated_bytes = usage.on_disk;
+            content.used_bytes = usage.used;
+        }
+    }
+    Ok(content)
+}
+
+/// Creates and syncs `file` with the content that `volume` has before its first write.
+pub(crate) fn create_empty(volume: &VolumeRecord, file: &Path) -> Result<(), VolumeError> {
+    let bytes = volume.content.capacity_bytes;
+    match volume.format {
+        DiskFormat::Raw => pollux_fs::replace_with(file, 0o600, |file| file.set_len(bytes))
+            .map_err(|source| VolumeError::File { path: file.into(), source }),
+        DiskFormat::Volume => pollux_storage::volume::create(file, bytes, None),
+    }
 }
 
 impl HostDir {
@@ -62,15 +104,34 @@ impl HostDir {
         self.path().join(format!("volumes/{}@{:016x}", key.name, key.id))
     }
 
-    /// Returns the path of an image of the volume `key`.
-    pub(crate) fn volume_image(&self, key: &VolumeKey, location: &ImageLocation) -> PathBuf {
-        match location {
-            ImageLocation::Incoming => self.volume_directory(key).join(INCOMING_FILE),
-            ImageLocation::Detached => self.volume_directory(key).join(DETACHED_FILE),
-            ImageLocation::Workload { name, attachment, .. } => {
-                self.replica(name).directory().join(volume_file(attachment))
-            }
+    /// Returns the path of this host's copy of the volume `key`. It need not exist.
+    pub(crate) fn volume_file(&self, key: &VolumeKey) -> PathBuf {
+        self.volume_directory(key).join(DATA_DIRECTORY).join(VOLUME_FILE)
+    }
+
+    fn read_user(&self, key: &VolumeKey) -> Option<UserRecord> {
+        serde_json::from_slice(&fs::read(self.volume_directory(key).join(USER_FILE)).ok()?).ok()
+    }
+
+    /// Returns whether the volume file of `attachment` is a disk of `workload`, or would be one if it existed.
+    pub(crate) fn is_labeled_for(&self, workload: &WorkloadName, attachment: &Attachment) -> bool {
+        self.read_user(&attachment.key()) == Some(UserRecord::new(workload, attachment))
+    }
+
+    /// Keeps the workload for which the copy of `key` is labeled from starting, until the file is closed. Fails with
+    /// `ResourceBusy` if its process may be using the copy.
+    pub(crate) fn lock_volume(&self, key: &VolumeKey) -> io::Result<Option<File>> {
+        let Some(user) = self.read_user(key) else { return Ok(None) };
+        let process = self.replica(&user.workload);
+        if !process.directory().try_exists()? {
+            return Ok(None);
         }
+        // The host keeps the record with which a process has started, until that process ends.
+        if process.saved_record().is_some_and(|saved| user.attachment_in(&saved.state, key).is_none()) {
+            return Ok(None);
+        }
+        let cause = format!("a replica of {} uses this host's copy of {}", user.workload, key.name);
+        process.prevent_start()?.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::ResourceBusy, cause))
     }
 
     fn list_volume_directories(&self) -> Vec<VolumeKey> {
@@ -100,17 +161,24 @@ struct ScrubResult {
     at: Instant,
 }
 
-/// Reads, adds, moves and removes the images.
+/// A copy that a new one has not overwritten.
+#[derive(Debug)]
+pub(crate) struct KeptCopy {
+    pub(crate) directory: PathBuf,
+    pub(crate) reason: String,
+}
+
+/// Reads, labels, replaces and removes the copies.
 #[derive(Debug)]
 pub(crate) struct VolumeCopies {
     dir: HostDir,
     /// The result of the last [`Self::refresh`].
     volumes: BTreeMap<VolumeKey, LocalVolume>,
     /// Reading the metadata of a large volume takes seconds.
-    contents: BTreeMap<ImageId, VolumeContent>,
-    scrubs: BTreeMap<ImageId, ScrubResult>,
-    /// The images that the last refresh has found.
-    found: BTreeSet<ImageId>,
+    contents: BTreeMap<FileId, VolumeContent>,
+    scrubs: BTreeMap<FileId, ScrubResult>,
+    /// The idle files that the last refresh has found.
+    found: BTreeSet<FileId>,
 }
 
 impl VolumeCopies {
@@ -129,8 +197,8 @@ impl VolumeCopies {
         &self.volumes
     }
 
-    /// Looks for the images among the detached copies, and in `workloads`.
-    pub(crate) fn refresh(&mut self, workloads: &[WorkloadDirectory<'_>]) {
+    /// Reads the directories of the volumes. `workloads` says which copies are disks, and which are in use.
+    pub(crate) fn refresh(&mut self, workloads: &BTreeMap<&WorkloadName, WorkloadDirectory<'_>>) {
         let previous = std::mem::take(&mut self.volumes);
         self.found.clear();
         for (key, local) in previous {
@@ -139,53 +207,61 @@ impl VolumeCopies {
             }
         }
         for key in self.dir.list_volume_directories() {
-            if !self.volumes.contains_key(&key) {
+            let mut local = self.volumes.remove(&key).unwrap_or_default();
+            if local.saved.is_none() {
                 let bytes = fs::read(self.dir.volume_directory(&key).join(RECORD_FILE)).unwrap_or_default();
-                let saved = serde_json::from_slice(&bytes).ok().filter(|saved: &VolumeRecord| saved.key() == key);
-                self.volumes.entry(key.clone()).or_default().saved = saved;
+                local.saved = serde_json::from_slice(&bytes).ok().filter(|saved: &VolumeRecord| saved.key() == key);
             }
-            self.add_image(&key, ImageLocation::Detached, false);
-            self.add_image(&key, ImageLocation::Incoming, false);
-        }
-        for WorkloadDirectory { saved, has_process } in workloads {
-            for attachment in &saved.attached {
-                let name = saved.name.clone();
-                let location = ImageLocation::Workload {
-                    name,
-                    changed_ms: saved.requested.changed_ms,
-                    attachment: attachment.clone(),
-                };
-                self.add_image(&attachment.key(), location, *has_process);
+            if let Some(user) = self.dir.read_user(&key) {
+                match workloads.get(&user.workload) {
+                    Some(directory) => {
+                        let attachment = user.attachment_in(directory.saved, &key).cloned();
+                        local.user = attachment.map(|attachment| VolumeUser { workload: user.workload, attachment });
+                        local.is_open = local.user.is_some() && directory.has_process;
+                    }
+                    // Without its record, a process may be using any copy that is labeled for it.
+                    None => local.is_open = !self.dir.replica(&user.workload).is_dead(),
+                }
             }
+            self.add_volume(key, local);
         }
         self.contents.retain(|id, _| self.found.contains(id));
         self.scrubs.retain(|id, _| self.found.contains(id));
     }
 
-    fn add_image(&mut self, key: &VolumeKey, location: ImageLocation, is_open: bool) {
-        let path = self.dir.volume_image(key, &location);
-        let Ok(id) = ImageId::of(&path) else { return };
-        let mut image =
-            LocalImage { location, is_open, content: None, integrity: Integrity::Unverified, is_scrub_due: true };
+    fn add_volume(&mut self, key: VolumeKey, mut local: LocalVolume) {
+        let format = local.saved.as_ref().map_or(DiskFormat::Volume, |saved| saved.format);
+        local.copy = self.read_copy(&key, format, local.is_open);
+        self.volumes.insert(key, local);
+    }
+
+    fn read_copy(&mut self, key: &VolumeKey, format: DiskFormat, is_open: bool) -> Option<LocalCopy> {
+        let file = self.dir.volume_file(key);
+        let id = FileId::of(&file).ok()?;
+        let mut copy = LocalCopy { content: None, integrity: Integrity::Unverified, is_scrub_due: true };
         if !is_open {
             self.found.insert(id);
-            image.content = self.describe(&path, id);
+            copy.content = self.describe(&file, id, format);
         }
-        if let Some(content) = &image.content
+        if let Some(content) = &copy.content
             && let Some(scrub) = self.scrubs.get(&id)
         {
-            image.integrity = scrub.integrity;
-            image.is_scrub_due = scrub.at.elapsed() > scrub::interval(content.allocated_bytes);
+            copy.integrity = scrub.integrity;
+            copy.is_scrub_due = scrub.at.elapsed() > scrub::interval(content.allocated_bytes);
         }
-        self.volumes.entry(key.clone()).or_default().images.push(image);
+        Some(copy)
     }
 
     /// Like [`read_content`]. The version has no commit number if the metadata cannot be read.
-    fn cached_content(&mut self, image: &Path, id: ImageId) -> VolumeContent {
+    fn cached_content(&mut self, file: &Path, id: FileId, format: DiskFormat) -> VolumeContent {
+        // The commit number of a raw file can change without the file.
+        if format == DiskFormat::Raw {
+            return read_content(file, format).unwrap_or_default();
+        }
         if let Some(content) = self.contents.get(&id) {
             return content.clone();
         }
-        let content = match read_content(image) {
+        let content = match read_content(file, format) {
             // Such an error may not last.
             Err(VolumeError::File { .. }) => return VolumeContent::default(),
             result => result.unwrap_or_default(),
@@ -194,47 +270,38 @@ impl VolumeCopies {
         content
     }
 
-    /// Returns `None` if the image is known to have no usable data.
-    fn describe(&mut self, image: &Path, id: ImageId) -> Option<VolumeContent> {
-        let label = label::read(image);
-        let is_blank = image.metadata().is_ok_and(|metadata| metadata.blocks() == 0);
+    /// Returns `None` if the file is known to have no usable data.
+    fn describe(&mut self, file: &Path, id: FileId, format: DiskFormat) -> Option<VolumeContent> {
+        let label = label::read(file);
+        let is_blank = file.metadata().is_ok_and(|metadata| metadata.blocks() == 0);
         if matches!(&label, Ok(Some(label)) if label.unfinished) {
             // After a failed rollback it counts as damaged, and is so never deleted.
-            return undo::is_pending(image).then(VolumeContent::default);
+            return undo::is_pending(file).then(VolumeContent::default);
         }
-        let mut content = self.cached_content(image, id);
+        let mut content = self.cached_content(file, id, format);
+        let has_no_metadata = format == DiskFormat::Raw || content.version.commit.is_none();
         match label {
             Ok(Some(label)) => content.version = label.disk_version(content.version.commit),
-            // A backup creates its image before it labels it.
-            Ok(None) if is_blank && content.version.commit.is_none() => return None,
+            // A backup creates its file before it labels it.
+            Ok(None) if is_blank && has_no_metadata => return None,
             Err(LabelError::NewerVersion { .. }) => content.version.commit = None,
             Ok(None) | Err(_) => {}
         }
         Some(content)
     }
 
-    /// Returns the image that has the content of `volume` now, or else one whose metadata is damaged.
-    pub(crate) fn current_image(&mut self, volume: &VolumeRecord) -> Option<PathBuf> {
+    /// Returns the file of this host's copy, if that is idle and has the content of `volume` now, or damaged metadata.
+    pub(crate) fn current_file(&mut self, volume: &VolumeRecord) -> Option<PathBuf> {
         let key = volume.key();
-        let mut locations = vec![ImageLocation::Incoming, ImageLocation::Detached];
-        let known = self.volumes.get(&key).into_iter().flat_map(|local| &local.images);
-        locations.extend(known.filter(|image| !image.is_open).map(|image| image.location.clone()));
-        let mut damaged = None;
-        for location in locations {
-            let image = self.dir.volume_image(&key, &location);
-            let Some(content) = ImageId::of(&image).ok().and_then(|id| self.describe(&image, id)) else { continue };
-            if volume.is_current(&content.version) {
-                return Some(image);
-            }
-            if content.version.commit.is_none() {
-                damaged = Some(image);
-            }
+        if self.volumes.get(&key).is_some_and(|local| local.is_open) {
+            return None;
         }
-        damaged
+        let version = self.read_copy(&key, volume.format, false)?.content?.version;
+        (volume.is_current(&version) || version.commit.is_none()).then(|| self.dir.volume_file(&key))
     }
 
-    /// Remembers the result of a scrub for as long as the image is unchanged.
-    pub(crate) fn record_scrub(&mut self, id: ImageId, integrity: Integrity) {
+    /// Remembers the result of a scrub for as long as the file is unchanged.
+    pub(crate) fn record_scrub(&mut self, id: FileId, integrity: Integrity) {
         self.scrubs.insert(id, ScrubResult { integrity, at: Instant::now() });
         if integrity == Integrity::Damaged {
             // The damage may be in the metadata.
@@ -242,85 +309,150 @@ impl VolumeCopies {
         }
     }
 
-    fn create_directory(&self, key: &VolumeKey) -> io::Result<()> {
+    fn create_directories(&self, key: &VolumeKey) -> io::Result<()> {
         let directory = self.dir.volume_directory(key);
-        if directory.exists() {
+        let data = directory.join(DATA_DIRECTORY);
+        if data.exists() {
             return Ok(());
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
         pollux_fs::sync_parent(&self.dir.path().join("volumes"))?;
-        pollux_fs::sync_parent(&directory)
+        pollux_fs::sync_parent(&directory)?;
+        pollux_fs::sync_parent(&data)
     }
 
     /// Replaces the host's own copy of the record. After an error it is only in memory, so that a full disk delays no
     /// other step.
     pub(crate) fn save_record(&mut self, volume: &VolumeRecord) -> io::Result<()> {
         let key = volume.key();
-        self.volumes.entry(key.clone()).or_default().saved = Some(volume.clone());
-        self.create_directory(&key)?;
+        let local = self.volumes.remove(&key).unwrap_or_default();
+        // Only the record has the format in which the copy must be read.
+        self.add_volume(key.clone(), LocalVolume { saved: Some(volume.clone()), ..local });
+        self.create_directories(&key)?;
         pollux_fs::replace(&self.dir.volume_directory(&key).join(RECORD_FILE), 0o600, &serde_json::to_vec(volume)?)
     }
 
-    /// Removes the volume's directory. Fails if it has an image.
+    /// Removes the volume's directory. Fails if it has a copy.
     pub(crate) fn forget(&mut self, key: &VolumeKey) -> io::Result<()> {
-        let directory = self.dir.volume_directory(key);
-        if directory.join(DETACHED_FILE).try_exists()? || directory.join(INCOMING_FILE).try_exists()? {
+        let _no_start = self.dir.lock_volume(key)?;
+        if self.dir.volume_file(key).try_exists()? {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
         self.volumes.remove(key);
+        let directory = self.dir.volume_directory(key);
         if directory.exists() { fs::remove_dir_all(directory) } else { Ok(()) }
     }
 
-    /// Makes the synced and labeled `image`, which is on the same file system, the incoming image of `volume`.
-    pub(crate) fn add_incoming(&mut self, volume: &VolumeRecord, image: &Path, integrity: Integrity) -> io::Result<()> {
+    fn write_user(&self, workload: &WorkloadName, attachment: &Attachment) -> io::Result<()> {
+        let key = attachment.key();
+        self.create_directories(&key)?;
+        let json = serde_json::to_vec(&UserRecord::new(workload, attachment))?;
+        pollux_fs::replace(&self.dir.volume_directory(&key).join(USER_FILE), 0o600, &json)
+    }
+
+    fn remove_user(&self, key: &VolumeKey) -> io::Result<()> {
+        let path = self.dir.volume_directory(key).join(USER_FILE);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result.and_then(|()| pollux_fs::sync_parent(&path)),
+        }
+    }
+
+    /// Makes the copy a disk of `workload`, with the label `new` and its own lineage.
+    pub(crate) fn relabel(
+        &mut self,
+        workload: &WorkloadName,
+        attachment: &Attachment,
+        mut new: DiskLabel,
+    ) -> io::Result<()> {
+        let key = attachment.key();
+        let file = self.dir.volume_file(&key);
+        let _no_start = self.dir.lock_volume(&key)?;
+        self.remove_user(&key)?;
+        // An operator may have chosen a copy whose label is damaged.
+        new.lineage = label::read(&file).ok().flatten().map(|old| old.lineage).unwrap_or_default();
+        label::write(&file, &new).map_err(io::Error::other)?;
+        let saved = self.volumes.get(&key).and_then(|local| local.saved.as_ref());
+        let can_grow = saved.is_some_and(|saved| saved.format == DiskFormat::Volume);
+        // An older copy may be shorter, which would count as a truncation.
+        if can_grow && file.metadata()?.len() < attachment.image_bytes {
+            let file = File::options().write(true).open(&file)?;
+            file.set_len(attachment.image_bytes)?;
+            file.sync_all()?;
+        }
+        self.write_user(workload, attachment)
+    }
+
+    /// Lets a backup of `workload` use the copy of `attachment`, or create it. Fails if the host has a copy that is not
+    /// labeled for the workload.
+    pub(crate) fn prepare_backup(&mut self, workload: &WorkloadName, attachment: &Attachment) -> io::Result<()> {
+        let key = attachment.key();
+        if self.dir.is_labeled_for(workload, attachment) {
+            return self.create_directories(&key);
+        }
+        let _no_start = self.dir.lock_volume(&key)?;
+        if self.dir.volume_file(&key).try_exists()? {
+            return Err(io::Error::other(format!("this host's copy of {} is not labeled for it yet", key.name)));
+        }
+        self.write_user(workload, attachment)
+    }
+
+    /// Makes the synced and labeled `file`, which is on the same file system and has the content of `volume`, the copy
+    /// of `host`. Fails with `ResourceBusy` if a process uses the old copy.
+    pub(crate) fn install(
+        &mut self,
+        host: &HostName,
+        volume: &VolumeRecord,
+        file: &Path,
+        integrity: Integrity,
+    ) -> io::Result<Option<KeptCopy>> {
+        let key = volume.key();
+        let _no_start = self.dir.lock_volume(&key)?;
         self.save_record(volume)?;
-        let id = ImageId::of(image)?;
-        move_image(image, &self.dir.volume_image(&volume.key(), &ImageLocation::Incoming))?;
+        self.remove_user(&key)?;
+        let target = self.dir.volume_file(&key);
+        let mut kept = None;
+        if target.try_exists()? {
+            let old = self.read_copy(&key, volume.format, false);
+            let old = old.ok_or_else(|| io::Error::other("cannot read the old copy"))?;
+            if let Some(reason) = old.reason_to_keep(host, volume, integrity) {
+                kept = Some(KeptCopy { directory: self.move_aside(&key, old)?, reason });
+            }
+        }
+        let id = FileId::of(file)?;
+        replace_volume_file(file, &target)?;
         self.record_scrub(id, integrity);
-        Ok(())
+        self.add_volume(key, LocalVolume { saved: Some(volume.clone()), ..LocalVolume::default() });
+        Ok(kept)
     }
 
-    /// Moves an image with its label and its dirty map. Fails if the target exists.
-    pub(crate) fn relocate(&mut self, key: &VolumeKey, from: &ImageLocation, to: &ImageLocation) -> io::Result<()> {
-        self.create_directory(key)?;
-        move_image(&self.dir.volume_image(key, from), &self.dir.volume_image(key, to))?;
-        // Another host may request the image before the next refresh.
-        let mut images = self.volumes.get_mut(key).into_iter().flat_map(|local| &mut local.images);
-        if let Some(image) = images.find(|image| image.location == *from) {
-            image.location = to.clone();
+    /// Deletes the copy. Fails if it has changed since the last refresh.
+    pub(crate) fn delete(&mut self, key: &VolumeKey) -> io::Result<()> {
+        let _no_start = self.dir.lock_volume(key)?;
+        let file = self.dir.volume_file(key);
+        if !self.found.contains(&FileId::of(&file)?) {
+            return Err(io::Error::other("the copy has just changed"));
         }
-        Ok(())
+        remove_volume_file(&file)
     }
 
-    /// Deletes an image. Fails if it has changed since the last refresh.
-    pub(crate) fn delete(&mut self, key: &VolumeKey, location: &ImageLocation) -> io::Result<()> {
-        let image = self.dir.volume_image(key, location);
-        if !self.found.contains(&ImageId::of(&image)?) {
-            return Err(io::Error::other("the image has just changed"));
-        }
-        fs::remove_file(&image)?;
-        remove_sidecars(&image)
+    /// Sets the copy aside, under the volume's name. Returns its new directory.
+    pub(crate) fn set_aside(&mut self, key: &VolumeKey) -> io::Result<PathBuf> {
+        let _no_start = self.dir.lock_volume(key)?;
+        let copy = self.volumes.get(key).and_then(|local| local.copy.clone()).ok_or(io::ErrorKind::NotFound)?;
+        self.move_aside(key, copy)
     }
 
-    /// Sets an image aside, under the volume's name. Returns its new directory.
-    pub(crate) fn set_aside(&mut self, key: &VolumeKey, location: &ImageLocation) -> io::Result<PathBuf> {
-        let image = self.dir.volume_image(key, location);
-        let content = self.describe(&image, ImageId::of(&image)?).unwrap_or_default();
-        // A host reports many such copies.
-        let version = DiskVersion { lineage: Lineage::default(), ..content.version };
-        let copy = idle_copy(version, &image);
-        let target = self.dir.new_set_aside_path(&WorkloadName(key.name.clone()))?;
-        DirBuilder::new().mode(0o700).create(&target)?;
-        pollux_fs::sync_parent(&target)?;
-        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy)?)?;
-        move_image(&image, &target.join(DETACHED_FILE))?;
+    fn move_aside(&self, key: &VolumeKey, copy: LocalCopy) -> io::Result<PathBuf> {
+        let file = self.dir.volume_file(key);
+        let version = copy.content.unwrap_or_default().version;
+        let written_ms = Some(file.metadata()?.mtime().unsigned_abs().saturating_mul(1000));
+        let copy =
+            DiskCopy { generation: version.generation, versions: vec![version], written_ms, ..DiskCopy::default() };
+        let target = self.dir.create_set_aside_dir(&WorkloadName(key.name.clone()), copy)?;
+        move_volume_file(&file, &target.join(format!("{}.img", key.name)))?;
         Ok(target)
     }
-}
-
-fn idle_copy(version: DiskVersion, image: &Path) -> DiskCopy {
-    let written_ms = image.metadata().ok().map(|metadata| metadata.mtime().unsigned_abs().saturating_mul(1000));
-    DiskCopy { generation: version.generation, versions: vec![version], written_ms, ..DiskCopy::default() }
 }
 
 #[cfg(test)]
@@ -328,12 +460,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_image_has_the_empty_content() {
+    fn new_file_has_the_empty_content() {
         let directory = tempfile::tempdir().unwrap();
-        let image = directory.path().join("volume.img");
+        let file = directory.path().join(VOLUME_FILE);
         let volume = crate::store::volumes::new_record("data", Some(1 << 20)).unwrap();
-        pollux_storage::volume::create(&image, volume.content.capacity_bytes, None).unwrap();
-        let content = read_content(&image).unwrap();
+        create_empty(&volume, &file).unwrap();
+        let content = read_content(&file, volume.format).unwrap();
         assert_eq!(content.version.commit, volume.empty_version().commit);
         assert_eq!(content.image_bytes, volume.content.image_bytes);
     }

@@ -1,12 +1,13 @@
-//! The work on a volume's image that takes long: a scrub, and a copy from other hosts.
+//! The work on a copy of a volume that takes long: a scrub, and a copy from other hosts.
 //!
 //! Invariant: a copy is called intact only after all its data has been read back from this host's disk.
 
 use crate::host::config::HostDir;
 use crate::host::remote;
-use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, receive_file, wire};
-use pollux_cluster::{Host, Integrity, VolumeRecord};
+use pollux_api::{CHUNK_BYTES, DetachedRequest, Error, ErrorCode, Request, Response, receive_file, send_file, wire};
+use pollux_cluster::{DiskFormat, Host, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
+use pollux_storage::commit;
 use pollux_storage::volume::{self, BadBlock, OldCopy, Volume, VolumeError};
 use pollux_trust::Stream;
 use std::fs::{self, File};
@@ -17,18 +18,23 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Returns the bad blocks of `image`. `bytes_per_s` limits the reads. Fails if the metadata is damaged or does not end at
-/// `commit`, and once `is_cancelled` is set.
+/// Returns the bad blocks of `path`, a copy of the content of `record`. `bytes_per_s` limits the reads. Fails if the
+/// metadata is damaged or ends at another commit, and once `is_cancelled` is set.
 fn find_bad_blocks(
-    image: &Path,
-    commit: Option<u64>,
+    path: &Path,
+    record: &VolumeRecord,
     bytes_per_s: Option<u64>,
     is_cancelled: &AtomicBool,
 ) -> Result<Vec<BadBlock>, VolumeError> {
-    let volume = Volume::open_uncached(image)?;
+    if record.format == DiskFormat::Raw {
+        let result = read_raw(path, record.content.image_bytes, bytes_per_s, is_cancelled);
+        return result.map(|()| Vec::new()).map_err(|source| VolumeError::File { path: path.into(), source });
+    }
+    let commit = record.content.version.commit;
+    let volume = Volume::open_uncached(path)?;
     if volume.commit_number() != commit {
         let source = io::Error::new(io::ErrorKind::InvalidData, "it has other commits");
-        return Err(VolumeError::File { path: image.into(), source });
+        return Err(VolumeError::File { path: path.into(), source });
     }
     volume.find_bad_blocks(|bytes| {
         if let Some(bytes_per_s) = bytes_per_s {
@@ -38,14 +44,27 @@ fn find_bad_blocks(
     })
 }
 
-/// Reads `image` as [`find_bad_blocks`] does, and returns its damage, if any. An error says nothing about the image.
+/// A raw file has no checksums. Fails unless it has `bytes` bytes, and all its data can be read.
+fn read_raw(path: &Path, bytes: u64, bytes_per_s: Option<u64>, is_cancelled: &AtomicBool) -> io::Result<()> {
+    let file = File::open(path)?;
+    if file.metadata()?.len() != bytes {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it has another length"));
+    }
+    let pause = bytes_per_s.map_or(0.0, |bytes_per_s| CHUNK_BYTES as f64 / bytes_per_s as f64);
+    send_file(&file, io::sink(), || {
+        std::thread::sleep(Duration::from_secs_f64(pause));
+        check_cancelled(is_cancelled)
+    })
+}
+
+/// Reads `path` as [`find_bad_blocks`] does, and returns its damage, if any. An error says nothing about the copy.
 pub(crate) fn find_damage(
-    image: &Path,
-    commit: Option<u64>,
+    path: &Path,
+    record: &VolumeRecord,
     bytes_per_s: Option<u64>,
     is_cancelled: &AtomicBool,
 ) -> Result<Option<String>, VolumeError> {
-    match find_bad_blocks(image, commit, bytes_per_s, is_cancelled) {
+    match find_bad_blocks(path, record, bytes_per_s, is_cancelled) {
         Ok(bad_blocks) if bad_blocks.is_empty() => Ok(None),
         Ok(bad_blocks) => Ok(Some(format!("{} blocks do not match their checksums", bad_blocks.len()))),
         Err(error) if error.is_damage() => Ok(Some(error.to_string())),
@@ -58,20 +77,20 @@ pub(crate) struct Fetch {
     pub(crate) dir: HostDir,
     pub(crate) volume: VolumeRecord,
     pub(crate) sources: Vec<Host>,
-    /// This host's old or damaged image.
-    pub(crate) local_image: Option<File>,
+    /// This host's old or damaged copy.
+    pub(crate) old_copy: Option<File>,
     pub(crate) accepts_damage: bool,
 }
 
 impl Fetch {
-    /// Creates and syncs `image`, and returns its integrity. Fails with `Unreachable` if the sources have no good enough copy.
-    pub(crate) fn run(&self, image: &Path, is_cancelled: &AtomicBool) -> Result<Integrity, Error> {
+    /// Creates and syncs `path`, and returns its integrity. Fails with `Unreachable` if the sources have no good enough copy.
+    pub(crate) fn run(&self, path: &Path, is_cancelled: &AtomicBool) -> Result<Integrity, Error> {
         let mut causes = Vec::new();
         let mut bad_blocks = None;
         for source in &self.sources {
             let result = match bad_blocks.clone() {
-                None => self.copy_first(source, image, is_cancelled),
-                Some(bad_blocks) => self.repair(source, image, bad_blocks, is_cancelled),
+                None => self.copy_first(source, path, is_cancelled),
+                Some(bad_blocks) => self.repair(source, path, bad_blocks, is_cancelled),
             };
             match result {
                 Ok(remaining) if remaining.is_empty() => return Ok(Integrity::Intact),
@@ -89,12 +108,15 @@ impl Fetch {
         Err(Error::new(ErrorCode::Unreachable, message))
     }
 
-    fn copy_first(&self, source: &Host, image: &Path, is_cancelled: &AtomicBool) -> io::Result<Vec<BadBlock>> {
-        self.download(source, image, is_cancelled)?.sync_all()?;
-        let commit = self.volume.content.version.commit;
-        let bad_blocks = find_bad_blocks(image, commit, None, is_cancelled).map_err(io::Error::other)?;
-        match &self.local_image {
-            Some(donor) => volume::repair_blocks(image, bad_blocks, donor).map_err(io::Error::other),
+    fn copy_first(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<Vec<BadBlock>> {
+        self.download(source, path, is_cancelled)?.sync_all()?;
+        let bad_blocks = find_bad_blocks(path, &self.volume, None, is_cancelled).map_err(io::Error::other)?;
+        if self.volume.format == DiskFormat::Raw {
+            commit::set_flushes(path, self.volume.content.version.commit.unwrap_or(0))?;
+            return Ok(bad_blocks);
+        }
+        match &self.old_copy {
+            Some(donor) => volume::repair_blocks(path, bad_blocks, donor).map_err(io::Error::other),
             None => Ok(bad_blocks),
         }
     }
@@ -102,22 +124,22 @@ impl Fetch {
     fn repair(
         &self,
         source: &Host,
-        image: &Path,
+        path: &Path,
         bad_blocks: Vec<BadBlock>,
         is_cancelled: &AtomicBool,
     ) -> io::Result<Vec<BadBlock>> {
-        let path = image.with_file_name("donor");
-        let donor = self.download(source, &path, is_cancelled)?;
-        fs::remove_file(path)?;
-        volume::repair_blocks(image, bad_blocks, &donor).map_err(io::Error::other)
+        let donor_path = path.with_file_name("donor");
+        let donor = self.download(source, &donor_path, is_cancelled)?;
+        fs::remove_file(donor_path)?;
+        volume::repair_blocks(path, bad_blocks, &donor).map_err(io::Error::other)
     }
 
-    fn download(&self, source: &Host, image: &Path, is_cancelled: &AtomicBool) -> io::Result<File> {
-        let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(image)?;
-        if let Some(old) = &self.local_image {
+    fn download(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<File> {
+        let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        if let Some(old) = &self.old_copy {
             let Err(error) = self.download_changes(source, old, &file, is_cancelled) else { return Ok(file) };
             check_cancelled(is_cancelled)?;
-            // An image that this host cannot read must not prevent its own replacement.
+            // A copy that this host cannot read must not prevent its own replacement.
             tracing::info!(volume = self.volume.name, %error, "cannot fetch only the changes");
             file.set_len(0)?;
         }
@@ -160,13 +182,23 @@ mod tests {
     #[test]
     fn only_wrong_data_counts_as_damage() {
         let directory = tempfile::tempdir().unwrap();
-        let image = directory.path().join("volume.img");
-        let scrub = |commit| find_damage(&image, commit, None, &AtomicBool::new(false));
-        assert!(scrub(None).is_err(), "the image cannot be opened");
-        volume::create(&image, 1 << 20, None).unwrap();
-        assert_eq!(scrub(Volume::open(&image).unwrap().commit_number()).unwrap(), None);
+        let path = directory.path().join("volume.img");
+        let scrub = |commit| {
+            let mut record = VolumeRecord { format: DiskFormat::Volume, ..VolumeRecord::default() };
+            record.content.version.commit = commit;
+            find_damage(&path, &record, None, &AtomicBool::new(false))
+        };
+        assert!(scrub(None).is_err(), "the file cannot be opened");
+        volume::create(&path, 1 << 20, None).unwrap();
+        assert_eq!(scrub(Volume::open(&path).unwrap().commit_number()).unwrap(), None);
         assert!(scrub(Some(99)).unwrap().is_some());
-        fs::write(&image, vec![7; 1 << 20]).unwrap();
+        fs::write(&path, vec![7; 1 << 20]).unwrap();
         assert!(scrub(None).unwrap().is_some());
+
+        let mut raw = VolumeRecord { format: DiskFormat::Raw, ..VolumeRecord::default() };
+        for (bytes, is_damaged) in [(1 << 20, false), (2 << 20, true)] {
+            raw.content.image_bytes = bytes;
+            assert_eq!(find_damage(&path, &raw, None, &AtomicBool::new(false)).unwrap().is_some(), is_damaged);
+        }
     }
 }

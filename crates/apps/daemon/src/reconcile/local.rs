@@ -7,7 +7,7 @@ use crate::reconcile::Daemon;
 use crate::reconcile::boot_scrub::BootScrub;
 use crate::reconcile::health::{self, HealthMonitor};
 use crate::reconcile::watch::ReplicaWatch;
-use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable, volume_file};
+use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
 use pollux_cluster::{ClusterView, DesiredState, HostName, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
@@ -89,11 +89,10 @@ impl LocalReplica {
     fn save_record(&mut self, process: &ReplicaProcess, record: &WorkloadRecord) -> std::io::Result<()> {
         let is_older = |saved: &&WorkloadRecord| saved.id == record.id && record.state.supersedes(&saved.state);
         let Some(saved) = self.saved.as_ref().filter(is_older) else { return Ok(()) };
-        for lost in saved.state.attached.iter().filter(|attachment| !record.state.attached.contains(attachment)) {
-            // Only the old record says which volume the image belongs to.
-            if self.report.state.has_process() || process.directory().join(volume_file(lost)).try_exists()? {
-                return Ok(());
-            }
+        let has_lost_volume = saved.state.attached.iter().any(|attachment| !record.state.attached.contains(attachment));
+        // Only the old record says which volumes the process uses.
+        if has_lost_volume && self.report.state.has_process() {
+            return Ok(());
         }
         process.save_record(record)?;
         self.saved = Some(record.clone());
@@ -130,7 +129,7 @@ impl LocalReplica {
             true => process.read_idle_copy(saved, &mut self.commits),
             false => process.read_copy(saved, false),
         });
-        let has_data = self.saved.as_ref().is_some_and(|saved| !saved.data_files().is_empty());
+        let has_data = self.saved.as_ref().is_some_and(|saved| !saved.state.attached.is_empty());
         let uses_disks = matches!(self.report.state, ReplicaState::Primary { .. } | ReplicaState::Backup { .. });
         if has_data && uses_disks && self.report.copy.is_none() {
             self.report.faults.push(ReplicaFault::DiskMissing);

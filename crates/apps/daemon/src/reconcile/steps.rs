@@ -9,11 +9,13 @@ use crate::store::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::{self, ReplicaId};
 use crate::store::{events, recovery, volumes};
 use pollux_api::shared_port;
+use pollux_api::spec::DiskMode;
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
 use pollux_cluster::{Event, EventKind, Step, VolumeRecord, WorkloadName, WorkloadState};
 use pollux_replica::ErrorExt;
 use pollux_storage::label;
+use std::path::Path;
 use std::{fs, io};
 
 fn to_api_error(error: io::Error) -> Error {
@@ -38,8 +40,8 @@ impl<S: Store> Daemon<S> {
                 if state.is_reverted_by(&updated.state) {
                     updated = updated.reverted().unwrap_or(updated);
                 }
-                let attached = Vec::from_iter(updated.state.attached.iter().map(records::volume_file));
-                updated.capacities.retain(|file, _| attached.contains(file));
+                let attached = Vec::from_iter(updated.state.attached.iter().map(|attachment| attachment.id));
+                updated.capacities.retain(|id, _| attached.contains(id));
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
                     self.view.set_workload(updated.state);
                     if let Some(event) = event {
@@ -125,7 +127,7 @@ impl<S: Store> Daemon<S> {
                     process.signal(None, rustix::process::Signal::KILL);
                 }
             }
-            Step::RemoveFiles { sets_aside } => self.remove_files(&record, &process, sets_aside)?,
+            Step::RemoveFiles => self.remove_files(&record, &process)?,
         }
         self.shared.notify_replica_changed(name);
         Ok(())
@@ -171,19 +173,8 @@ impl<S: Store> Daemon<S> {
         events::log_with_takeover(&mut self.store, &name.0, event, takeover)
     }
 
-    fn remove_files(
-        &mut self,
-        record: &WorkloadRecord,
-        process: &ReplicaProcess,
-        sets_aside: bool,
-    ) -> Result<(), Error> {
+    fn remove_files(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
         if process.is_dead() && process.belongs_to(record.id) {
-            // The host's own copy of the record names the images that are still here.
-            if let Some(saved) = process.saved_record()
-                && sets_aside
-            {
-                self.set_aside(&saved, process, "the workload was removed")?;
-            }
             // One rename, so that a crash leaves no directory with only some of the files.
             let moved = self.dir.create_staging_dir().and_then(|trash| fs::rename(process.directory(), trash.path()));
             if moved.is_err() {
@@ -231,12 +222,14 @@ impl<S: Store> Daemon<S> {
         if !process.is_dead() || !process.belongs_to(record.id) {
             return Ok(());
         }
-        let Some(directory) = process.set_aside(&self.dir, record).map_err(to_api_error)? else { return Ok(()) };
+        let Some(directory) = process.set_aside(record).map_err(to_api_error)? else { return Ok(()) };
+        self.report_set_aside(&record.state.name.0, &directory, reason)
+    }
+
+    /// Reports that the copy of the workload or volume `name` is now in `directory`.
+    pub(crate) fn report_set_aside(&mut self, name: &str, directory: &Path, reason: &str) -> Result<(), Error> {
         self.facts.set_aside = self.dir.list_set_aside();
-        let name = &record.state.name;
-        let host = &self.config.name;
-        let text = format!("{host} has set its copy of {name} aside in {}: {reason}", directory.display());
-        events::log(&mut self.store, &name.0, &Event::new(EventKind::SetAside, text))
+        events::log_set_aside(&mut self.store, &self.config.name, name, directory, reason)
     }
 
     fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
@@ -247,23 +240,37 @@ impl<S: Store> Daemon<S> {
             self.set_aside(record, process, "a disk is missing, or has another size")?;
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
+        let spec = record.launch_spec(&self.dir)?;
+        let mut copies = self.shared.locks.volume_copies();
+        for attachment in &record.state.attached {
+            process.require_saved(attachment).map_err(to_api_error)?;
+            copies.prepare_backup(process.name(), attachment).map_err(to_api_error)?;
+        }
         let role = LaunchRole::Backup { listen: self.replica_address(record, number) };
-        self.launch(record, record.launch_spec()?, number, role, Vec::new())
+        self.launch(record, spec, number, role, Vec::new())
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
         let state = &record.state;
-        let mut spec = record.launch_spec()?;
+        let mut spec = record.launch_spec(&self.dir)?;
         let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
         if generation > 0 {
             spec.machine.clear_snapshot();
         }
         self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
-        // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
-        let files = [records::own_files(&spec), record.data_files()].concat();
-        if let Some(file) = files.iter().find(|file| !record.has_file(process.directory(), file)) {
-            let message = format!("{} is missing or has the wrong size", process.directory().join(file).display());
-            return Err(Error::new(ErrorCode::DiskError, message));
+        let missing = |file: &Path| {
+            Error::new(ErrorCode::DiskError, format!("{} is missing or has the wrong size", file.display()))
+        };
+        for file in records::directory_files(&spec) {
+            if !record.has_file(process.directory(), &file) {
+                return Err(missing(&process.directory().join(file)));
+            }
+        }
+        // The replica would create an empty volume in the place of a missing one.
+        for attachment in &state.attached {
+            if process.complete_volume_file(record, attachment).is_none() {
+                return Err(missing(&self.dir.volume_file(&attachment.key())));
+            }
         }
         // The reconciler has compared this copy with all others, so its labels may be older than the claim. The label of
         // a shared disk is accepted only after a recovery.
@@ -271,8 +278,10 @@ impl<S: Store> Daemon<S> {
         let is_compared =
             process.read_copy(record, true).map(|copy| copy.generation) == reported.map(|copy| copy.generation);
         let is_recovered = generation > 0 && generation == state.recovered_generation;
-        let disks =
-            spec.machine.disks().into_iter().filter(|disk| is_recovered || is_compared && disk.path.is_relative());
+        let disks = spec.machine.disks().into_iter().filter(|disk| match disk.mode {
+            DiskMode::Replicated => is_recovered || is_compared,
+            DiskMode::Shared => is_recovered,
+        });
         let labels = disks.filter_map(|disk| label::read(&process.directory().join(disk.path)).ok()?);
         let is_unusual = |label: &label::DiskLabel| label.generation != generation || label.unfinished;
         let allowed = labels

@@ -2,19 +2,19 @@
 //! loop uses its result, and only if the reconciler still asks for it.
 
 use crate::host::space::SpaceRequest;
-use crate::host::volume_copies::{ImageId, VolumeCopies, WorkloadDirectory};
+use crate::host::volume_copies::{FileId, VOLUME_FILE, VolumeCopies, WorkloadDirectory, create_empty};
 use crate::host::volume_transfer::{self, Fetch};
 use crate::reconcile::Daemon;
 use crate::store::records::{self, Store};
-use crate::store::{events, volumes};
+use crate::store::volumes;
 use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{
-    Attachment, DiskVersion, Event, EventKind, HostName, ImageLocation, Integrity, MAX_JOINS_PER_HOST,
-    PlannedVolumeStep, VolumeKey, VolumeRecord, VolumeStep, WorkloadName,
+    Attachment, DiskVersion, HostName, Integrity, MAX_JOINS_PER_HOST, PlannedVolumeStep, VolumeKey, VolumeRecord,
+    VolumeStep, WorkloadName,
 };
 use pollux_replica::ErrorExt;
 use pollux_storage::label::{self, DiskLabel};
-use pollux_storage::{scrub, volume};
+use pollux_storage::scrub;
 use pollux_types::Generation;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,8 +27,6 @@ use tempfile::TempDir;
 /// The pause after a failed step. It doubles with each repetition, up to the maximum.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// The name of a new image in its staging directory.
-const STAGED_FILE: &str = "volume.img";
 
 type StepResult = Result<(), Box<dyn std::error::Error>>;
 
@@ -36,13 +34,13 @@ type StepResult = Result<(), Box<dyn std::error::Error>>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Work {
     Fetch(DiskVersion),
-    Scrub(ImageId),
+    Scrub(FileId),
 }
 
 #[derive(Debug)]
 struct WorkResult {
     integrity: Integrity,
-    /// Has the image that was fetched.
+    /// Has the copy that was fetched.
     staging: Option<TempDir>,
 }
 
@@ -91,7 +89,7 @@ impl VolumeWork {
             let Some(step) = step_of(key) else { return false };
             // A change of the record comes between two rounds of the same work.
             let is_record_step = matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord);
-            is_record_step || matches!(step, VolumeStep::Fetch { .. } | VolumeStep::Scrub(_))
+            is_record_step || matches!(step, VolumeStep::Fetch { .. } | VolumeStep::Scrub)
         });
     }
 
@@ -128,11 +126,11 @@ impl<S: Store> Daemon<S> {
         let locks = self.shared.locks.clone();
         let mut copies = locks.volume_copies();
         if must_read {
-            let mut directories = Vec::new();
-            for local in self.replicas.values() {
+            let mut directories = BTreeMap::new();
+            for (name, local) in &self.replicas {
                 if let Some(saved) = &local.saved {
-                    directories
-                        .push(WorkloadDirectory { saved: &saved.state, has_process: local.report.state.has_process() });
+                    let has_process = local.report.state.has_process();
+                    directories.insert(name, WorkloadDirectory { saved: &saved.state, has_process });
                 }
             }
             copies.refresh(&directories);
@@ -172,32 +170,24 @@ impl<S: Store> Daemon<S> {
             VolumeStep::ForgetRecord => copies.forget(key)?,
             VolumeStep::Create => {
                 let staging = self.dir.create_staging_dir()?;
-                let capacity_bytes = self.view.volumes[&key.name].content.capacity_bytes;
-                volume::create(&staging.path().join(STAGED_FILE), capacity_bytes, None)?;
-                self.add_staged(copies, key, &staging, Integrity::Intact)?;
+                create_empty(&self.view.volumes[&key.name], &staging.path().join(VOLUME_FILE))?;
+                return self.install(copies, key, &staging, Integrity::Intact);
             }
             VolumeStep::Fetch { sources, accepts_damage } => return self.fetch(copies, key, sources, *accepts_damage),
-            VolumeStep::Scrub(location) => return self.scrub(copies, key, location),
-            VolumeStep::Attach { workload, attachment, generation, is_from_primary } => {
-                return self.attach(copies, workload, attachment, *generation, *is_from_primary);
+            VolumeStep::Scrub => return self.scrub(copies, key),
+            VolumeStep::Relabel { workload, attachment, generation, is_from_primary } => {
+                self.observe_user(copies, key);
+                return self.relabel(copies, workload, attachment, *generation, *is_from_primary);
             }
-            VolumeStep::Detach(location) => {
-                let _no_start = self.lock_location(location)?;
-                copies.relocate(key, location, &ImageLocation::Detached)?;
-            }
-            VolumeStep::Delete(location) => {
-                let _no_start = self.lock_location(location)?;
-                copies.delete(key, location)?;
+            VolumeStep::Delete => {
+                self.observe_user(copies, key);
+                copies.delete(key)?;
                 tracing::info!(volume = key.name, "deleted a copy that is no longer needed");
             }
-            VolumeStep::SetAside(location, reason) => {
-                let _no_start = self.lock_location(location)?;
-                let directory = copies.set_aside(key, location)?;
-                self.facts.set_aside = self.dir.list_set_aside();
-                let host = &self.config.name;
-                let text =
-                    format!("{host} has set its copy of {} aside in {}: {reason}", key.name, directory.display());
-                events::log(&mut self.store, &key.name, &Event::new(EventKind::SetAside, text))?;
+            VolumeStep::SetAside(reason) => {
+                self.observe_user(copies, key);
+                let directory = copies.set_aside(key)?;
+                self.report_set_aside(&key.name, &directory, reason)?;
             }
         }
         self.shared.notify_store_changed();
@@ -210,29 +200,33 @@ impl<S: Store> Daemon<S> {
         volumes::replace(&mut self.store, &self.key, name, self.view.volumes.get(name), new)
     }
 
-    /// Keeps a replica from starting at `location`, and has that directory observed again. Fails if one runs.
-    fn lock_location(&self, location: &ImageLocation) -> std::io::Result<Option<File>> {
-        let ImageLocation::Workload { name, .. } = location else { return Ok(None) };
-        self.shared.notify_replica_changed(name);
-        let lock = self.dir.replica(name).prevent_start()?;
-        lock.map(Some).ok_or_else(|| std::io::Error::other(format!("a replica of {name} uses the image")))
+    /// Has the workload whose disk the copy is observed again.
+    fn observe_user(&self, copies: &VolumeCopies, key: &VolumeKey) {
+        if let Some(user) = copies.volumes().get(key).and_then(|local| local.user.as_ref()) {
+            self.shared.notify_replica_changed(&user.workload);
+        }
     }
 
-    /// Labels the image in `staging` as the volume's content, and makes it the incoming one.
-    fn add_staged(
-        &self,
+    /// Labels the file in `staging` as the volume's content, and makes it this host's copy.
+    fn install(
+        &mut self,
         copies: &mut VolumeCopies,
         key: &VolumeKey,
         staging: &TempDir,
         integrity: Integrity,
     ) -> StepResult {
+        self.shared.notify_store_changed();
+        self.observe_user(copies, key);
         let volume = &self.view.volumes[&key.name];
-        let image = staging.path().join(STAGED_FILE);
-        label::write(&image, &DiskLabel::unused(volume.content.version.lineage.clone()))?;
-        Ok(copies.add_incoming(volume, &image, integrity)?)
+        let file = staging.path().join(VOLUME_FILE);
+        label::write(&file, &DiskLabel::unused(volume.content.version.lineage.clone()))?;
+        if let Some(kept) = copies.install(&self.config.name, volume, &file, integrity)? {
+            self.report_set_aside(&key.name, &kept.directory, &kept.reason)?;
+        }
+        Ok(())
     }
 
-    fn attach(
+    fn relabel(
         &mut self,
         copies: &mut VolumeCopies,
         name: &WorkloadName,
@@ -242,32 +236,14 @@ impl<S: Store> Daemon<S> {
     ) -> StepResult {
         let Some(record) = self.records.known_workload(name) else { return Ok(()) };
         self.shared.locks.directories().prepare(record, None)?;
-        let changed_ms = record.state.requested.changed_ms;
-        let target = ImageLocation::Workload { name: name.clone(), changed_ms, attachment: attachment.clone() };
-        let _no_start = self.lock_location(&target)?;
-        // Only that copy of the record says which volume an image belongs to.
-        if self.dir.replica(name).saved_record().is_none_or(|saved| !saved.state.attached.contains(attachment)) {
-            return Err(format!("cannot save the record of {name}").into());
-        }
-        let key = attachment.key();
-        let image = self.dir.volume_image(&key, &ImageLocation::Detached);
-        let mut new = DiskLabel::new(
-            &name.0,
-            Generation(generation),
-            &self.store.id().to_string(),
-            &self.store_mover.location().url.parse()?,
-        );
+        self.shared.notify_replica_changed(name);
+        let process = self.dir.replica(name);
+        let _no_start = process.prevent_start()?.ok_or_else(|| format!("a replica of {name} is running"))?;
+        process.require_saved(attachment)?;
+        let store_url = self.store_mover.location().url.parse()?;
+        let mut new = DiskLabel::new(&name.0, Generation(generation), &self.store.id().to_string(), &store_url);
         new.primary = is_from_primary && generation > 0;
-        // An operator may have chosen an image whose label is damaged.
-        new.lineage = label::read(&image).ok().flatten().map(|old| old.lineage).unwrap_or_default();
-        label::write(&image, &new)?;
-        // An older copy may be shorter, which would count as a truncation.
-        if image.metadata()?.len() < attachment.image_bytes {
-            let file = File::options().write(true).open(&image)?;
-            file.set_len(attachment.image_bytes)?;
-            file.sync_all()?;
-        }
-        Ok(copies.relocate(&key, &ImageLocation::Detached, &target)?)
+        Ok(copies.relabel(name, attachment, new)?)
     }
 
     fn fetch(
@@ -282,35 +258,33 @@ impl<S: Store> Daemon<S> {
         let work = Work::Fetch(DiskVersion { generation: 0, ..volume.content.version.clone() });
         if self.volume_work.is_doing(key, &work) {
             if let Some(WorkResult { integrity, staging: Some(staging) }) = self.volume_work.take_result(key)? {
-                self.shared.notify_store_changed();
-                self.add_staged(copies, key, &staging, integrity)?;
+                self.install(copies, key, &staging, integrity)?;
             }
             return Ok(());
         }
         if self.volume_work.fetch_count() as u64 >= MAX_JOINS_PER_HOST {
             return Ok(());
         }
-        let old = copies.volumes().get(key).and_then(|local| local.images.first());
-        let local_image = old.and_then(|old| File::open(self.dir.volume_image(key, &old.location)).ok());
+        let old_copy = File::open(self.dir.volume_file(key)).ok();
         let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
-        let fetch = Fetch { dir: self.dir.clone(), volume, sources, local_image, accepts_damage };
+        let fetch = Fetch { dir: self.dir.clone(), volume, sources, old_copy, accepts_damage };
         let staging = self.dir.create_staging_dir()?;
         let request = SpaceRequest {
             bytes: fetch.volume.content.allocated_bytes,
-            file: Some(staging.path().join(STAGED_FILE)),
+            file: Some(staging.path().join(VOLUME_FILE)),
             workload: fetch.volume.owner.as_ref().map(|owner| owner.workload.clone()),
         };
         let space = self.shared.space.reserve(request, &format!("a copy of the volume {}", key.name))?;
         self.spawn_worker(key, work, move |is_cancelled| {
             let _space = space;
-            let integrity = fetch.run(&staging.path().join(STAGED_FILE), is_cancelled)?;
+            let integrity = fetch.run(&staging.path().join(VOLUME_FILE), is_cancelled)?;
             Ok(WorkResult { integrity, staging: Some(staging) })
         })
     }
 
-    fn scrub(&mut self, copies: &mut VolumeCopies, key: &VolumeKey, location: &ImageLocation) -> StepResult {
-        let path = self.dir.volume_image(key, location);
-        let id = ImageId::of(&path)?;
+    fn scrub(&mut self, copies: &mut VolumeCopies, key: &VolumeKey) -> StepResult {
+        let path = self.dir.volume_file(key);
+        let id = FileId::of(&path)?;
         if self.volume_work.is_doing(key, &Work::Scrub(id)) {
             if let Some(result) = self.volume_work.take_result(key)? {
                 copies.record_scrub(id, result.integrity);
@@ -318,21 +292,20 @@ impl<S: Store> Daemon<S> {
             }
             return Ok(());
         }
-        let images = &copies.volumes()[key].images;
-        // A start may be waiting for the choice between two images.
-        let is_routine = images.len() == 1;
-        if is_routine && self.volume_work.workers.len() > self.volume_work.fetch_count() {
+        let is_scrubbing = self.volume_work.workers.len() > self.volume_work.fetch_count();
+        if is_scrubbing {
             return Ok(());
         }
-        let image = images.iter().find(|image| image.location == *location);
-        let commit = image.and_then(|image| image.content.as_ref()?.version.commit);
-        let bytes_per_s = is_routine.then_some(scrub::MAX_BYTES_PER_S);
+        let mut volume = self.view.volumes[&key.name].clone();
+        let own = copies.volumes()[key].copy.as_ref().and_then(|copy| copy.content.as_ref());
+        // The copy need not be current.
+        volume.content.version.commit = own.and_then(|content| content.version.commit);
         self.spawn_worker(key, Work::Scrub(id), move |is_cancelled| {
-            let damage = volume_transfer::find_damage(&path, commit, bytes_per_s, is_cancelled);
+            let damage = volume_transfer::find_damage(&path, &volume, Some(scrub::MAX_BYTES_PER_S), is_cancelled);
             let Some(cause) = damage.map_err(|error| Error::from_chain(&error))? else {
                 return Ok(WorkResult { integrity: Integrity::Intact, staging: None });
             };
-            tracing::warn!(image = %path.display(), "a copy of a volume is damaged: {cause}");
+            tracing::warn!(file = %path.display(), "a copy of a volume is damaged: {cause}");
             Ok(WorkResult { integrity: Integrity::Damaged, staging: None })
         })
     }

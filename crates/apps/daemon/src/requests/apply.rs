@@ -1,6 +1,6 @@
 //! `pollux apply`: replaces a workload's specification, and restarts the workload only if a changed key requires that.
 //!
-//! A VM's disks stay as they are, and volumes are exchanged before the next start. A boot file is compared by its digest, and a changed one gets a new name, so that the
+//! A VM's disks stay as they are, and other volumes are exchanged before the next start. A boot file is compared by its digest, and a changed one gets a new name, so that the
 //! running workload and the other hosts keep the old one until they have the new record. The record keeps the previous
 //! version, for `pollux rollback` and for a change that fails.
 

@@ -10,9 +10,9 @@ use crate::requests::storage::{
     Format, receive_archive, receive_image, require_up_to_date, send_image, storage_error, verify_upload,
 };
 use crate::store::records::{self, Store};
-use crate::store::volumes;
+use crate::store::{events, volumes};
 use pollux_api::{DetachedRequest, Error, ErrorCode, Request, Response, VolumeRequest, wire};
-use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
+use pollux_cluster::{BranchId, DiskFormat, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord};
 use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::volume::{self, Capacity, Volume};
 use std::fs::{self, File};
@@ -26,8 +26,8 @@ fn new_branch() -> std::io::Result<BranchId> {
 }
 
 /// Gives `image` this lineage, and returns what it has.
-fn label_content(image: &Path, lineage: Lineage) -> Result<VolumeContent> {
-    let mut content = read_content(image)?;
+fn label_content(image: &Path, format: DiskFormat, lineage: Lineage) -> Result<VolumeContent> {
+    let mut content = read_content(image, format)?;
     label::write(image, &DiskLabel::unused(lineage.clone()))?;
     content.version.lineage = lineage;
     Ok(content)
@@ -36,8 +36,10 @@ fn label_content(image: &Path, lineage: Lineage) -> Result<VolumeContent> {
 /// Verifies and labels a client's `image`, which is to replace the content of `volume`. Returns what it has.
 pub(super) fn prepare_import(volume: &VolumeRecord, image: &Path) -> Result<VolumeContent> {
     File::open(image)?.sync_all()?;
-    verify_upload(image)?;
-    label_content(image, volume.content.version.lineage.after_import(new_branch()?))
+    if volume.format == DiskFormat::Volume {
+        verify_upload(image)?;
+    }
+    label_content(image, volume.format, volume.content.version.lineage.after_import(new_branch()?))
 }
 
 fn was_used(name: &str) -> Error {
@@ -152,7 +154,7 @@ impl<S: Store> Handler<S> {
             return Ok(volume::create(link, volume.content.capacity_bytes, None)?);
         }
         let mut copies = self.shared.locks.volume_copies();
-        let image = copies.current_image(volume).ok_or_else(|| not_found(&volume.name, "this host has no copy"))?;
+        let image = copies.current_file(volume).ok_or_else(|| not_found(&volume.name, "this host has no copy"))?;
         Ok(fs::hard_link(image, link)?)
     }
 
@@ -160,9 +162,12 @@ impl<S: Store> Handler<S> {
         let content = prepare_import(old, image)?;
         let locks = self.shared.locks.clone();
         let mut copies = locks.volume_copies();
-        // Until the new content has a verified copy, the hosts keep those of the old one.
+        let _no_start = self.dir.lock_volume(&old.key())?;
+        // Until the new content has a verified copy, the other hosts keep those of the old one.
         let new = self.replace_content(old, content, Integrity::Intact)?;
-        copies.add_incoming(&new, image, Integrity::Intact)?;
+        if let Some(kept) = copies.install(&self.config.name, &new, image, Integrity::Intact)? {
+            events::log_set_aside(&mut self.store, &self.config.name, &new.name, &kept.directory, &kept.reason)?;
+        }
         self.shared.notify_store_changed();
         Ok(Response::Ok)
     }
@@ -174,10 +179,11 @@ impl<S: Store> Handler<S> {
         {
             return Err(was_used(&old.name).into());
         }
-        let image = copies.current_image(old).ok_or_else(|| not_found(&old.name, "this host has no copy"))?;
+        let image = copies.current_file(old).ok_or_else(|| not_found(&old.name, "this host has no copy"))?;
         volume::resize(&image, capacity)?;
         let DiskVersion { generation, lineage, commit } = &old.content.version;
-        let content = label_content(&image, lineage.after_start(new_branch()?, *generation, commit.unwrap_or(0)))?;
+        let content =
+            label_content(&image, old.format, lineage.after_start(new_branch()?, *generation, commit.unwrap_or(0)))?;
         self.shared.notify_store_changed();
         self.replace_content(old, content, Integrity::Unverified)?;
         Ok(Response::Ok)

@@ -9,6 +9,7 @@ use crate::host::space::SpaceRequest;
 use crate::requests::info;
 use crate::requests::jobs::{Goal, Jobs, Undo};
 use crate::requests::upload::{Upload, missing_file_error};
+use crate::requests::volumes::VolumePlan;
 use crate::state::{ClusterSnapshot, SharedState};
 use crate::store::events;
 use crate::store::record_key::RecordKey;
@@ -228,7 +229,7 @@ impl<S: Store> Handler<S> {
             let copy = snapshot.view.replica(host, &record.state.name).and_then(|replica| replica.copy.as_ref());
             let versions = copy.map_or(&[][..], |copy| &copy.versions);
             let lacks_volume = !record.state.attached.is_empty() && versions.iter().any(DiskVersion::is_missing);
-            let is_reported = versions.len() == record.data_files().len() && !lacks_volume;
+            let is_reported = versions.len() == record.state.attached.len() && !lacks_volume;
             let is_settled = is_reported && !record.state.needs_volume_exchange();
             let may_settle = record.state.requested.desired == DesiredState::Stopped && snapshot.view.is_alive(host);
             if is_settled || !may_settle || started.elapsed() > VOLUME_TIMEOUT {
@@ -353,13 +354,18 @@ impl<S: Store> Handler<S> {
         upload.spec = spec;
         let _space = self.shared.space.reserve(SpaceRequest::new(volumes.gained_bytes), &name.0)?;
         let removed = snapshot.records.known_workload(&name).map(Arc::as_ref);
-        self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, removed))?;
+        self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, &volumes, removed))?;
         let text = format!("{name} was created on {}", self.config.name);
         events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
     }
 
     /// Creates the directory and the record of a workload. `removed` is the record that an earlier one has left.
-    fn import_workload(&mut self, upload: Upload, removed: Option<&WorkloadRecord>) -> Result<(), Error> {
+    fn import_workload(
+        &mut self,
+        upload: Upload,
+        volumes: &VolumePlan,
+        removed: Option<&WorkloadRecord>,
+    ) -> Result<(), Error> {
         let Upload { spec, directory: staged, digests, contents, .. } = upload;
         let name = &spec.name.clone();
         let create_error = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
@@ -383,6 +389,7 @@ impl<S: Store> Handler<S> {
         let io_error = |error: std::io::Error| create_error(error.to_string());
         let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
         record.contents = contents;
+        record.files.extend(volumes.disk_sizes());
         for file in record.digests.keys() {
             _ = self.dir.link_image(&record, staged.path(), file);
         }
@@ -394,8 +401,6 @@ impl<S: Store> Handler<S> {
             Err(error) => error.code == ErrorCode::NotFound,
         };
         if is_free {
-            let disks = record.promise_to_vm_disks(staged.path());
-            let _space = self.shared.space.reserve(SpaceRequest::new(disks.outstanding_bytes), name)?;
             let reservation = crate::network::reserve(&self.store, &self.key, &mut record.spec)?;
             record.address = reservation.address;
             self.dir.add_images(&record, staged.path());

@@ -5,9 +5,9 @@
 
 use crate::requests::handler::Handler;
 use crate::requests::info;
-use crate::store::records::{Store, now_ms, volume_file};
+use crate::store::records::{Store, now_ms};
 use pollux_api::{DesiredState, Health, Histogram, HostInfo, HostState, ReplicaStatus, State, WorkloadInfo};
-use pollux_cluster::{ClusterView, HostReport, ImageLocation, Integrity, VolumeRecord};
+use pollux_cluster::{ClusterView, HostReport, Integrity, VolumeRecord};
 use pollux_replica::LimitKind;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
@@ -329,16 +329,11 @@ impl Collector for Scrape {
 
 impl<S: Store> Handler<S> {
     fn measure_volume(&self, view: &ClusterView, volume: &VolumeRecord) -> Volume {
-        let mut image = self.dir.volume_image(&volume.key(), &ImageLocation::Detached);
-        if let Some(owner) = view.owner_of(volume)
-            && let Some(attachment) = owner.attached.iter().find(|attachment| volume.matches(attachment))
-        {
-            image = self.dir.replica(&owner.name).directory().join(volume_file(attachment));
-        }
+        let file = self.dir.volume_file(&volume.key());
         let damaged = volume.copies.values().filter(|copy| copy.integrity == Integrity::Damaged);
         Volume {
             size_bytes: volume.size,
-            allocated_bytes: image.metadata().ok().map(|metadata| metadata.blocks().saturating_mul(512)),
+            allocated_bytes: file.metadata().ok().map(|metadata| metadata.blocks().saturating_mul(512)),
             missing_copies: view.missing_copies(volume),
             damaged_copies: if view.is_final(volume) { damaged.count() } else { 0 },
         }

@@ -63,7 +63,7 @@ impl<S: Store> Handler<S> {
         let is_new = |port: &Port| !old.spec.ports.iter().any(|old_port| old_port.conflicts_with(port));
         crate::network::check_ports(&self.config, &self.dir, new.spec.ports.iter().copied().filter(is_new))?;
         let known = old.all_digests();
-        let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.image_bytes(file));
+        let added = new.digests.keys().filter(|file| !known.contains_key(file)).map(|file| new.file_bytes(file));
         // This host has stored the new files already.
         let space = self.reserve_space(view, old, gained_bytes, added.fold(gained_bytes, u64::saturating_add))?;
         // This host may have no KVM.
@@ -169,7 +169,7 @@ impl<S: Store> Handler<S> {
         }
         let space = self.reserve_capacity(name, slot, capacity, 0)?;
         records::modify_workload(&mut self.store, &self.key, name, |record| {
-            record.capacities.insert(records::volume_file(attached), capacity);
+            record.capacities.insert(attached.id, capacity);
             Ok(())
         })?;
         self.release_when_saved(space);
@@ -200,7 +200,7 @@ impl<S: Store> Handler<S> {
         }
         let mut result = Err(io::Error::other("no host that is up has it"));
         for (host, _) in view.replicas(name).filter(|(host, _)| **host != self.config.name) {
-            let reader = files::request(&self.dir, &view.hosts[host].address, name, file, record.image_bytes(file));
+            let reader = files::request(&self.dir, &view.hosts[host].address, name, file, record.file_bytes(file));
             result = reader.and_then(|reader| copy_with_digest(reader, File::create(directory.join(file))?));
             if result.as_ref().is_ok_and(|digest| Some(digest) == record.digests.get(file)) {
                 return Ok(());
@@ -228,7 +228,7 @@ impl<S: Store> Handler<S> {
         command.arg0("pollux").args(["serve", "check-boot", "--host-dir"]).arg(self.dir.path());
         for disk in spec.machine.disks() {
             // This host may have no access to a shared disk, whose size does not matter here.
-            command.arg(format!("--disk-bytes={}", record.image_bytes(&disk.path).max(1 << 20)));
+            command.arg(format!("--disk-bytes={}", record.file_bytes(&disk.path).max(1 << 20)));
         }
         spec.resolve_paths(directory.path());
         self.config.add_mounts(&mut spec);

@@ -198,8 +198,7 @@ impl<S: Store> Handler<S> {
             return Err(has_started(name));
         }
         let attached = record.state.attached.get(usize::from(slot));
-        let found =
-            attached.map(|attached| (replica.directory().join(records::volume_file(attached)), attached.image_bytes));
+        let found = attached.and_then(|attached| Some((replica.volume_file(attached)?, attached.image_bytes)));
         found.ok_or_else(|| not_found(name, "no such volume"))
     }
 

@@ -130,8 +130,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Returns the path of the image that the request has for the volume with this `source`.
-    pub(crate) fn volume_image(&self, source: &Path) -> Result<PathBuf, Error> {
+    /// Returns the path of the file that the request has for the volume with this `source`.
+    pub(crate) fn volume_file(&self, source: &Path) -> Result<PathBuf, Error> {
         let name = self.disks.get(source).ok_or_else(|| missing_file_error(source))?;
         Ok(self.directory.path().join(name))
     }

@@ -7,15 +7,15 @@ use crate::requests::upload::Upload;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::volumes;
-use pollux_api::spec::{Machine, Volume};
+use pollux_api::spec::{Disk, Machine, Volume};
 use pollux_api::{
     ByteSize, Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest,
     VolumeSettings, VolumeUsage,
 };
 use pollux_cluster::space::{bytes_to_take, volume_bytes};
-use pollux_cluster::{ClusterView, DesiredState, Integrity, VolumeRecord};
+use pollux_cluster::{ClusterView, DesiredState, DiskFormat, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The most bytes of a workload's name in the name of its anonymous volume.
 const MAX_NAME_PREFIX_BYTES: usize = 80;
@@ -33,8 +33,22 @@ pub(crate) struct VolumePlan {
 #[derive(Debug)]
 struct NewVolume {
     record: VolumeRecord,
-    /// The uploaded image with its first content.
-    image: Option<PathBuf>,
+    /// The uploaded file with its first content.
+    file: Option<PathBuf>,
+}
+
+impl VolumePlan {
+    /// Returns the path in the specification, and the size in bytes, of each new disk of a VM.
+    pub(crate) fn disk_sizes(&self) -> impl Iterator<Item = (PathBuf, u64)> {
+        let disks = self.new.iter().map(|new| &new.record).filter(|record| record.format == DiskFormat::Raw);
+        disks.map(|record| (PathBuf::from(&record.name), record.content.image_bytes))
+    }
+}
+
+/// Names a new volume after `workload`.
+fn make_anonymous(record: &mut VolumeRecord, workload: &str) {
+    record.name = format!("{workload:.MAX_NAME_PREFIX_BYTES$}-{:08x}", record.id as u32);
+    record.is_anonymous = true;
 }
 
 fn spec_error(name: &str, cause: impl std::fmt::Display) -> Error {
@@ -44,6 +58,9 @@ fn spec_error(name: &str, cause: impl std::fmt::Display) -> Error {
 /// Checks that the workload with the record `old` may have the existing volume `stored` as `volume` describes it.
 fn check_existing(volume: &Volume, stored: &VolumeRecord, old: Option<&WorkloadRecord>) -> Result<(), Error> {
     let name = &stored.name;
+    if stored.format == DiskFormat::Raw {
+        return Err(spec_error(name, "it is the disk of a VM"));
+    }
     if !volume.has_no_source() {
         let hint = format!("leave out `source`; `pollux volume import {name}` replaces the data");
         return Err(spec_error(name, "it exists, and would not get the data of `source`").hint(hint));
@@ -80,7 +97,10 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         }
         hosts.retain(|host| host != disk_host);
         hosts.insert(0, disk_host.clone());
-        usage = None;
+        // A VM cannot say more than its record does.
+        if volume.format == DiskFormat::Volume {
+            usage = None;
+        }
     }
     VolumeInfo {
         name: volume.name.clone(),
@@ -114,7 +134,14 @@ impl<S: Store> Handler<S> {
         upload: Option<&Upload>,
     ) -> Result<VolumePlan, Error> {
         let mut plan = VolumePlan::default();
-        let Machine::Native(native) = &mut spec.machine else { return Ok(plan) };
+        let native = match &mut spec.machine {
+            Machine::Native(native) => native,
+            Machine::Riscv(vm) | Machine::Kvm(vm) => {
+                // A VM keeps the disks with which it was created.
+                let (None, Some(upload)) = (old, upload) else { return Ok(plan) };
+                return self.plan_disks(&spec.name, &mut vm.disks, upload);
+            }
+        };
         let users = snapshot.records.volume_users();
         for volume in &mut native.volumes {
             let stored = volume.name.as_ref().and_then(|name| snapshot.records.volume(name));
@@ -148,27 +175,49 @@ impl<S: Store> Handler<S> {
             let mut record =
                 volumes::new_record(volume.name.as_deref().unwrap_or_default(), volume.size.map(|size| size.0))?;
             if volume.name.is_none() {
-                record.name = format!("{:.MAX_NAME_PREFIX_BYTES$}-{:08x}", spec.name, record.id as u32);
-                record.is_anonymous = true;
+                make_anonymous(&mut record, &spec.name);
                 volume.name = Some(record.name.clone());
             }
             record.host_path = volume.host.as_ref().map(|host| host.path.display().to_string());
             let source = std::mem::take(&mut volume.source);
             let upload = if source.as_os_str().is_empty() { None } else { upload };
-            let image = upload.map(|upload| upload.volume_image(&source)).transpose()?;
-            if let Some(image) = &image {
-                let invalid = |error: Box<dyn std::error::Error>| Error {
-                    code: ErrorCode::DiskError,
-                    ..spec_error(&record.name, &error).with_hint_of(&*error)
-                };
-                let content = prepare_import(&record, image).map_err(invalid)?;
-                record.set_content(&self.config.name, content, Integrity::Intact);
+            let file = upload.map(|upload| upload.volume_file(&source)).transpose()?;
+            if let Some(file) = &file {
+                self.set_first_content(&mut record, file)?;
                 record.is_copied_once = volume.host.as_ref().is_some_and(|host| host.archive.is_none());
             }
             plan.gained_bytes = plan.gained_bytes.saturating_add(volume_bytes(record.content.capacity_bytes));
-            plan.new.push(NewVolume { record, image });
+            plan.new.push(NewVolume { record, file });
         }
         Ok(plan)
+    }
+
+    /// Plans a volume for each writable, replicated disk of the new VM `name`, and makes that disk name it.
+    fn plan_disks(&self, name: &str, disks: &mut [Disk], upload: &Upload) -> Result<VolumePlan, Error> {
+        let mut plan = VolumePlan::default();
+        for disk in disks.iter_mut().filter(|disk| records::is_volume(disk)) {
+            let file = upload.volume_file(&disk.path)?;
+            let mut record = VolumeRecord { format: DiskFormat::Raw, ..volumes::new_record("", None)? };
+            make_anonymous(&mut record, name);
+            self.set_first_content(&mut record, &file)?;
+            record.size = Some(record.content.capacity_bytes);
+            disk.path = PathBuf::from(&record.name);
+            let unallocated_bytes = record.content.image_bytes.saturating_sub(record.content.allocated_bytes);
+            plan.gained_bytes = plan.gained_bytes.saturating_add(unallocated_bytes);
+            plan.new.push(NewVolume { record, file: Some(file) });
+        }
+        Ok(plan)
+    }
+
+    /// Makes the uploaded `file` the content of the new volume `record`.
+    fn set_first_content(&self, record: &mut VolumeRecord, file: &Path) -> Result<(), Error> {
+        let invalid = |error: Box<dyn std::error::Error>| Error {
+            code: ErrorCode::DiskError,
+            ..spec_error(&record.name, &error).with_hint_of(&*error)
+        };
+        let content = prepare_import(record, file).map_err(invalid)?;
+        record.set_content(&self.config.name, content, Integrity::Intact);
+        Ok(())
     }
 
     /// Creates the new volumes of `plan`, and then calls `write_workload`. If that refuses, deletes them again.
@@ -198,11 +247,11 @@ impl<S: Store> Handler<S> {
         result
     }
 
-    fn create_planned(&mut self, NewVolume { record, image }: &NewVolume) -> Result<(), Error> {
+    fn create_planned(&mut self, NewVolume { record, file }: &NewVolume) -> Result<(), Error> {
         let mut copies = self.shared.locks.volume_copies();
         let stored = volumes::create(&mut self.store, &self.key, record)?;
-        if let Some(image) = image
-            && let Err(error) = copies.add_incoming(&stored, image, Integrity::Intact)
+        if let Some(file) = file
+            && let Err(error) = copies.install(&self.config.name, &stored, file, Integrity::Intact)
         {
             volumes::delete(&mut self.store, &self.key, &record.name, None)?;
             return Err(Error::from_chain(&error));

@@ -3,7 +3,8 @@
 use crate::store::records::{MAX_ATTEMPTS, Store, create, decode, now_ms, ok_or_warn, store_unavailable};
 use pollux_api::{Error, ErrorCode, LoggedEvent, Takeover};
 use pollux_arbiter::kv::Entry;
-use pollux_cluster::Event;
+use pollux_cluster::{Event, EventKind, HostName};
+use std::path::Path;
 
 /// How many events a store keeps.
 struct Retention {
@@ -77,4 +78,16 @@ pub(crate) fn log_with_takeover(
         return Ok(());
     }
     Err(Error::new(ErrorCode::Failed, "cannot log an event: other hosts keep taking the next number"))
+}
+
+/// Logs that `host` has moved its copy of the workload or volume `name` to `directory`.
+pub(crate) fn log_set_aside(
+    store: &mut impl Store,
+    host: &HostName,
+    name: &str,
+    directory: &Path,
+    reason: &str,
+) -> Result<(), Error> {
+    let text = format!("{host} has set its copy of {name} aside in {}: {reason}", directory.display());
+    log(store, name, &Event::new(EventKind::SetAside, text))
 }

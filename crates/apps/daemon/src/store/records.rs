@@ -4,10 +4,11 @@
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
 //! a response may have been applied, so the caller reads again.
 
+use crate::host::config::HostDir;
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
 use crate::store::sizes::{MAX_RECORD_BYTES, disk_count};
-use pollux_api::spec::{DiskMode, Machine, Restart};
+use pollux_api::spec::{Disk, DiskMode, Machine, Restart};
 use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
@@ -136,9 +137,9 @@ pub(crate) struct WorkloadRecord {
     /// What a rollback returns to. The hosts keep its boot files.
     #[serde(default)]
     pub(crate) previous: Option<Box<Version>>,
-    /// The capacity in bytes that an operator has last given to each volume's image.
+    /// The capacity in bytes that an operator has last given to each volume, by its ID.
     #[serde(default)]
-    pub(crate) capacities: BTreeMap<PathBuf, u64>,
+    pub(crate) capacities: BTreeMap<u64, u64>,
     /// A digest of each archive of read-only files of the host that leaves out their times.
     #[serde(default)]
     pub(crate) contents: BTreeMap<PathBuf, String>,
@@ -171,7 +172,7 @@ impl WorkloadRecord {
         digests: BTreeMap<PathBuf, String>,
     ) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
-        let files = own_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let files = directory_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
         Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests, ..Self::default() })
     }
@@ -200,42 +201,33 @@ impl WorkloadRecord {
         if let Some(previous) = self.previous.as_ref()
             && self.state.pending_rollout().is_some()
         {
-            names.extend(previous.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref()));
+            names.extend(volume_names(&previous.spec));
         }
         names
     }
 
-    /// Returns the attached volume whose image is `file`.
-    pub(crate) fn attached_at(&self, file: &Path) -> Option<&Attachment> {
-        self.state.attached.iter().find(|attachment| volume_file(attachment) == file)
+    /// Returns the attachment of the volume `name`, if the workload has it.
+    pub(crate) fn attachment(&self, name: &str) -> Option<&Attachment> {
+        self.state.attached.iter().find(|attachment| attachment.name == name)
     }
 
-    /// Returns the specification for a replica, in which each volume names its image.
-    pub(crate) fn launch_spec(&self) -> Result<Spec, Error> {
+    /// Returns the specification for a replica on the host `dir`, in which each volume names its file.
+    pub(crate) fn launch_spec(&self, dir: &HostDir) -> Result<Spec, Error> {
         if self.state.needs_volume_exchange() {
             return Err(Error::new(ErrorCode::WrongState, "its volumes are being exchanged"));
         }
         let mut spec = self.spec.clone();
-        if let Machine::Native(native) = &mut spec.machine {
-            for (volume, attached) in native.volumes.iter_mut().zip(&self.state.attached) {
-                volume.source = volume_file(attached);
+        let paths: Vec<_> = match &mut spec.machine {
+            Machine::Native(native) => native.volumes.iter_mut().map(|volume| &mut volume.source).collect(),
+            Machine::Riscv(vm) | Machine::Kvm(vm) => {
+                vm.disks.iter_mut().filter(|disk| is_volume(disk)).map(|disk| &mut disk.path).collect()
             }
+        };
+        for (path, attachment) in paths.into_iter().zip(&self.state.attached) {
+            let file = std::path::absolute(dir.volume_file(&attachment.key()));
+            *path = file.map_err(|error| Error::from_chain(&error))?;
         }
         Ok(spec)
-    }
-
-    /// Returns the replicated disks that the workload can write to.
-    pub(crate) fn data_files(&self) -> Vec<PathBuf> {
-        let (Machine::Riscv(vm) | Machine::Kvm(vm)) = &self.spec.machine else {
-            return self.state.attached.iter().map(volume_file).collect();
-        };
-        let disks = vm.disks.iter().filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly);
-        disks.map(|disk| disk.path.clone()).collect()
-    }
-
-    /// Returns the length in bytes with which `file` was created.
-    pub(crate) fn created_bytes(&self, file: &Path) -> Option<u64> {
-        self.attached_at(file).map(|attached| attached.image_bytes).or(self.files.get(file).copied())
     }
 
     /// Returns the boot files of both versions, with their digests.
@@ -245,10 +237,7 @@ impl WorkloadRecord {
 
     /// Whether `file` is in `directory` with the recorded size.
     pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
-        // A resize extends the image of a volume.
-        let may_grow = self.attached_at(file).is_some();
-        let sizes = directory.join(file).metadata().ok().map(|metadata| metadata.len()).zip(self.created_bytes(file));
-        sizes.is_some_and(|(found, created)| found == created || may_grow && found > created)
+        directory.join(file).metadata().is_ok_and(|metadata| self.files.get(file) == Some(&metadata.len()))
     }
 
     pub(crate) fn encode(&self, key: &RecordKey) -> Result<Vec<u8>, Error> {
@@ -277,8 +266,8 @@ impl WorkloadRecord {
             has_published_ports: !spec.ports.is_empty(),
             stays_on_net_loss: spec.protection.on_net_loss == pollux_api::spec::OnNetLoss::Stay,
             disks: disk_count(spec),
-            has_data: !self.data_files().is_empty(),
-            volumes: spec.machine.volumes().iter().filter_map(|volume| volume.name.clone()).collect(),
+            has_data: !self.state.attached.is_empty(),
+            volumes: volume_names(spec).into_iter().map(String::from).collect(),
             record_id: self.id,
             restart: match spec.restart.unwrap_or_default() {
                 Restart::No => RestartPolicy::No,
@@ -382,8 +371,7 @@ impl StoredWorkload {
     }
 }
 
-/// Returns the files in a workload's directory that belong to the workload itself: the boot files, and then the
-/// replicated disks of a VM.
+/// Returns the files that a new workload gets from its client: the boot files, and then the replicated disks of a VM.
 pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
     let mut files = spec.machine.boot_files();
     if let Machine::Riscv(vm) | Machine::Kvm(vm) = &spec.machine {
@@ -392,9 +380,29 @@ pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the name of a volume's image in its workload's directory.
-pub(crate) fn volume_file(attachment: &Attachment) -> PathBuf {
-    format!("volume{}.img", attachment.file_number).into()
+/// Returns those of [`own_files`] that stay in the workload's directory, because they are no volumes.
+pub(crate) fn directory_files(spec: &Spec) -> Vec<PathBuf> {
+    let volumes = vm_volumes(spec);
+    let mut files = own_files(spec);
+    files.retain(|file| !volumes.contains(&file.as_path()));
+    files
+}
+
+/// Whether the cluster keeps this disk of a VM as a volume. In a record, its `path` is then the volume's name.
+pub(crate) fn is_volume(disk: &Disk) -> bool {
+    disk.mode == DiskMode::Replicated && !disk.readonly
+}
+
+/// Returns the paths of the disks of a VM that are volumes.
+pub(crate) fn vm_volumes(spec: &Spec) -> Vec<&Path> {
+    let (Machine::Riscv(vm) | Machine::Kvm(vm)) = &spec.machine else { return Vec::new() };
+    vm.disks.iter().filter(|disk| is_volume(disk)).map(|disk| disk.path.as_path()).collect()
+}
+
+/// Returns the names of the volumes in a record's specification, in slot order.
+pub(crate) fn volume_names(spec: &Spec) -> Vec<&str> {
+    let mounted = spec.machine.volumes().iter().filter_map(|volume| volume.name.as_deref());
+    mounted.chain(vm_volumes(spec).into_iter().filter_map(Path::to_str)).collect()
 }
 
 pub(crate) fn decode_volume(entry: &Entry, key: &RecordKey) -> Result<VolumeRecord, String> {

@@ -8,7 +8,7 @@ use crate::store::records::{
 use pollux_api::spec::Volume;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
-use pollux_cluster::{VolumeRecord, WorkloadName};
+use pollux_cluster::{DiskFormat, VolumeRecord, WorkloadName};
 use pollux_replica::ErrorExt;
 
 pub(crate) fn not_found(name: &str) -> Error {
@@ -92,6 +92,7 @@ pub(crate) fn new_record(name: &str, size: Option<u64>) -> Result<VolumeRecord, 
     let id = u64::from_le_bytes(pollux_store::random::random_bytes().map_err(|error| Error::from_chain(&error))?);
     let mut volume =
         VolumeRecord { name: name.into(), id, size, created_ms: records::now_ms(), ..VolumeRecord::default() };
+    volume.format = DiskFormat::Volume;
     volume.content.version = volume.empty_version();
     volume.content.capacity_bytes = size.unwrap_or(Volume::INITIAL_CAPACITY);
     volume.content.image_bytes = pollux_storage::volume::image_bytes(volume.content.capacity_bytes)
@@ -159,8 +160,8 @@ pub(crate) fn delete_anonymous(
     key: &RecordKey,
     workload: &WorkloadRecord,
 ) -> Result<(), Error> {
-    let attached = workload.state.attached.iter().map(|attachment| &attachment.name);
-    let named = workload.spec.machine.volumes().iter().filter_map(|volume| volume.name.as_ref());
+    let attached = workload.state.attached.iter().map(|attachment| &*attachment.name);
+    let named = records::volume_names(&workload.spec);
     for name in attached.chain(named) {
         if get(store, key, name)?.is_some_and(|volume| volume.is_anonymous && !volume.is_deleted) {
             delete(store, key, name, Some(&workload.state.name))?;

@@ -58,6 +58,15 @@ impl fmt::Display for MachineKind {
 }
 
 impl Machine {
+    /// Returns the format of its disks. The content does not decide, because a VM could imitate a volume.
+    #[must_use]
+    pub fn disk_format(&self) -> crate::DiskFormat {
+        match self {
+            Self::Native(_) => crate::DiskFormat::Volume,
+            Self::Riscv(_) | Self::Kvm(_) => crate::DiskFormat::Raw,
+        }
+    }
+
     #[must_use]
     pub fn kind(&self) -> MachineKind {
         match self {

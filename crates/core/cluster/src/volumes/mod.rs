@@ -1,7 +1,8 @@
-//! Decides about named volumes: which workload owns each, which content is the right one, and where its copies are.
+//! Decides about volumes, including the disks of VMs: which workload owns each, which content is the right one, and where its copies are.
 //!
-//! A host has one copy of a volume, which keeps its lineage ([`crate::lineage`]) for its whole life. The copy is in the
-//! directory of the volume's owner, where the rules of [`crate::copies`] apply, or else among the detached copies.
+//! A host has one copy of a volume, which keeps its place and its lineage ([`crate::lineage`]) for its whole life. Once
+//! the host has labeled the copy for the volume's owner, it is one of that workload's disks, and the rules of
+//! [`crate::copies`] apply.
 //!
 //! ```text
 //!             take                          start
@@ -29,7 +30,6 @@ mod record;
 mod recovery;
 mod upkeep;
 
-pub use local::{ImageLocation, LocalImage, LocalVolume, PlannedVolumeStep, VolumeKey, VolumeStep};
+pub use local::{LocalCopy, LocalVolume, PlannedVolumeStep, VolumeKey, VolumeStep, VolumeUser};
 pub use queries::WANTED_COPIES;
-pub use record::{Attachment, Integrity, Owner, VolumeContent, VolumeCopy, VolumeRecord};
-pub(crate) use upkeep::is_released;
+pub use record::{Attachment, DiskFormat, Integrity, Owner, VolumeContent, VolumeCopy, VolumeRecord};

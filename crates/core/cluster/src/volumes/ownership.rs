@@ -1,9 +1,9 @@
 //! Makes a workload that does not run own the volumes that it should have.
 //!
 //! The volume's record decides who owns it. The workload's list of attachments follows the volumes' records, and each
-//! host's images follow that list (`upkeep`). Each of these is one step, so an interruption needs no rollback.
+//! host's labels follow that list (`upkeep`). Each of these is one step, so an interruption needs no rollback.
 
-use super::local::{ImageLocation, LocalImage};
+use super::local::LocalCopy;
 use super::record::{Attachment, Integrity, Owner, VolumeRecord};
 use crate::desired::{DesiredState, WorkloadState};
 use crate::diagnosis::{Problem, recover_hint};
@@ -65,7 +65,8 @@ impl ClusterView {
         assert_ne!(workload.requested.desired, DesiredState::Running, "the caller has stopped it");
         let mut keeps_volume = false;
         for volume in self.volumes.values() {
-            if volume.is_deleted || deletes_data && volume.is_anonymous {
+            let will_be_deleted = deletes_data && volume.is_anonymous;
+            if volume.is_deleted || will_be_deleted {
                 continue;
             }
             let is_owned = volume.belongs_to(workload);
@@ -85,7 +86,6 @@ impl ClusterView {
         } else {
             workload.requested.desired = DesiredState::Deleted;
         }
-        workload.requested.keeps_data = !deletes_data;
         Ok(())
     }
 
@@ -113,52 +113,29 @@ fn update_volumes(volumes: Vec<VolumeRecord>) -> Option<Step> {
 }
 
 impl Reconciler {
-    /// Returns this host's image of `attachment`, if it is in the workload's directory and the only one.
-    fn attached_image(&self, attachment: &Attachment) -> Option<&LocalImage> {
-        let [image] = &self.volumes.get(&attachment.key())?.images[..] else { return None };
-        match &image.location {
-            ImageLocation::Workload { attachment: found, .. } if found == attachment => Some(image),
-            _ => None,
-        }
+    /// Returns this host's copy of `attachment`, if it is labeled for the workload.
+    fn attached_copy(&self, attachment: &Attachment) -> Option<&LocalCopy> {
+        let local = self.volumes.get(&attachment.key())?;
+        if local.is_labeled_for(attachment) { local.copy.as_ref() } else { None }
     }
 
-    /// Returns whether a replica of `workload` on this host would use the copies that the host has, and whether the host
+    /// Returns whether a replica of `workload` on this host may use the copies that the host has, and whether the host
     /// could repair their records.
     pub(crate) fn are_copies_attached(&self, workload: &WorkloadState) -> bool {
         workload.attached.iter().all(|attachment| {
             let Some(local) = self.volumes.get(&attachment.key()) else { return false };
-            local.saved.is_some() && (local.images.is_empty() || self.attached_image(attachment).is_some())
+            let is_usable = local.copy.is_none() || local.is_labeled_for(attachment);
+            local.saved.is_some() && !local.is_open && is_usable
         })
-    }
-
-    /// Returns whether the directory of `workload` on this host still has the image of a volume that it has lost.
-    pub(crate) fn has_lost_images(&self, workload: &WorkloadState) -> bool {
-        let is_removed = workload.requested.desired == DesiredState::Deleted;
-        for image in self.volumes.values().flat_map(|local| &local.images) {
-            if let ImageLocation::Workload { name, attachment, .. } = &image.location
-                && *name == workload.name
-                && (is_removed || !workload.attached.contains(attachment))
-            {
-                return true;
-            }
-        }
-        false
     }
 
     /// Returns whether a process in the directory of `workload` uses one of its volumes under an earlier ownership.
     pub(crate) fn is_volume_open(&self, workload: &WorkloadState) -> bool {
-        for current in &workload.attached {
-            for image in self.volumes.get(&current.key()).into_iter().flat_map(|local| &local.images) {
-                if let ImageLocation::Workload { name, attachment, .. } = &image.location
-                    && image.is_open
-                    && *name == workload.name
-                    && attachment.since_ms < current.since_ms
-                {
-                    return true;
-                }
-            }
-        }
-        false
+        workload.attached.iter().any(|current| {
+            let Some(local) = self.volumes.get(&current.key()) else { return false };
+            let Some(user) = &local.user else { return false };
+            local.is_open && user.workload == workload.name && user.attachment.since_ms < current.since_ms
+        })
     }
 
     /// Returns the next step towards the wanted volumes. This host must have the newest disks of `workload`, and no replica
@@ -223,15 +200,16 @@ impl Reconciler {
         let mut sealed = Vec::new();
         for attachment in &workload.attached {
             let Some(volume) = view.volumes.get(&attachment.name) else { continue };
-            let Some(image) = self.attached_image(attachment) else { continue };
-            let Some(content) = &image.content else { continue };
+            let Some(copy) = self.attached_copy(attachment) else { continue };
+            let Some(content) = &copy.content else { continue };
             // An operator may have imported data since the last seal. A copy that has lost data is repaired instead.
             let is_newer = volume.is_contained_in(&content.version) && !volume.is_current(&content.version);
-            if !volume.matches(attachment) || view.may_be_outdated(volume) || volume.is_sealed(claim) && !is_newer {
+            let is_recorded = volume.is_sealed(claim) && !is_newer;
+            if is_recorded || !volume.matches(attachment) || view.may_be_outdated(volume) {
                 continue;
             }
             let mut volume = volume.clone();
-            volume.set_content(&self.local_host, content.clone(), image.integrity);
+            volume.set_content(&self.local_host, content.clone(), copy.integrity);
             volume.seal(claim.generation, self.now_ms);
             sealed.push(volume);
         }
@@ -258,7 +236,8 @@ impl Reconciler {
         for name in workload.wanted_volumes() {
             let Some(volume) = view.volumes.get(name) else { continue };
             let is_attached = workload.attached.iter().any(|attachment| attachment.name == *name);
-            if is_attached || self.is_in_doubt(view, volume) || volume.owner.is_some() && !volume.is_deleted {
+            let is_taken = volume.owner.is_some() && !volume.is_deleted;
+            if is_attached || is_taken || self.is_in_doubt(view, volume) {
                 continue;
             }
             let mut volume = if volume.is_deleted { volume.recreated(self.now_ms) } else { volume.clone() };
@@ -287,13 +266,12 @@ impl Reconciler {
         let mut added = Vec::from_iter(view.owned_volumes(workload));
         added.retain(|volume| attached.iter().all(|attachment| attachment.name != volume.name));
         added.sort_by_key(|volume| slot(&volume.name));
-        for (volume, file_number) in added.into_iter().zip(workload.volume_files..=u64::MAX) {
+        for volume in added {
             let owner = volume.owner.as_ref().expect("the workload owns it");
             attached.push(Attachment {
                 name: volume.name.clone(),
                 id: volume.id,
                 since_ms: owner.since_ms,
-                file_number,
                 image_bytes: volume.content.image_bytes,
                 after_generation: owner.generation,
             });
@@ -310,9 +288,6 @@ impl Reconciler {
             return None;
         }
         let mut updated = workload.clone();
-        for attachment in &attached {
-            updated.volume_files = updated.volume_files.max(attachment.file_number.saturating_add(1));
-        }
         updated.requirements.has_data = !attached.is_empty();
         updated.attached = attached;
         updated.requested.changed_ms = self.now_ms.max(workload.requested.changed_ms.saturating_add(1));
@@ -322,12 +297,12 @@ impl Reconciler {
         Some(updated)
     }
 
-    /// Returns whether this host's directory has all that `workload` must start from.
+    /// Returns whether this host has all that `workload` must start from.
     pub(crate) fn has_all_volumes(&self, view: &ClusterView, workload: &WorkloadState) -> bool {
         for attachment in &workload.attached {
             let Some(volume) = view.volumes.get(&attachment.name) else { return false };
             let registered = volume.copies.get(&self.local_host);
-            let Some(copy) = self.attached_image(attachment).and_then(|image| image.to_copy(registered)) else {
+            let Some(copy) = self.attached_copy(attachment).and_then(|copy| copy.to_entry(registered)) else {
                 return false;
             };
             if !volume.matches(attachment) || self.is_in_doubt(view, volume) || view.newer_holder(volume).is_some() {
@@ -339,11 +314,12 @@ impl Reconciler {
             let has_source = view.current_holders(volume).iter().any(|host| **host != self.local_host);
             let can_repair =
                 has_source && volume.is_current(&copy.version) && self.volume_failure(attachment).is_none();
-            if !volume.is_contained_in(&copy.version) || copy.integrity == Integrity::Damaged && can_repair {
+            let awaits_repair = copy.integrity == Integrity::Damaged && can_repair;
+            if awaits_repair || !volume.is_contained_in(&copy.version) {
                 return false;
             }
         }
-        !workload.needs_volume_exchange() && !self.has_lost_images(workload)
+        !workload.needs_volume_exchange()
     }
 
     fn volume_failure(&self, attachment: &Attachment) -> Option<&String> {

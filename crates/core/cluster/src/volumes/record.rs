@@ -20,6 +20,7 @@ pub struct VolumeRecord {
     /// When a field other than `copies` has last changed, in milliseconds since 1970. Each change increases it, even if
     /// clocks differ.
     pub changed_ms: u64,
+    pub format: DiskFormat,
     pub labels: BTreeMap<String, String>,
     /// The capacity in bytes. `None` if it grows as needed.
     pub size: Option<u64>,
@@ -34,6 +35,17 @@ pub struct VolumeRecord {
     pub copies: BTreeMap<HostName, VolumeCopy>,
     /// The record only remains so that the hosts delete their copies.
     pub is_deleted: bool,
+}
+
+/// What a volume file contains.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskFormat {
+    /// Whatever a VM has written.
+    #[default]
+    Raw,
+    /// The files of a native workload, with checksums.
+    Volume,
 }
 
 /// The workload that has taken a volume.
@@ -55,16 +67,17 @@ pub struct Owner {
 pub struct VolumeContent {
     /// It has no commit number if the metadata is damaged.
     pub version: DiskVersion,
-    /// The length of the sparse image.
+    /// The length of the sparse volume file.
     pub image_bytes: u64,
     pub capacity_bytes: u64,
     /// What the files take.
     pub used_bytes: u64,
-    /// What the image takes on its host.
+    /// What the volume file takes on its host.
     pub allocated_bytes: u64,
 }
 
-/// Whether the data of a copy matches its checksums. Later variants are better.
+/// Whether the data of a copy matches its checksums. A raw one has none, and is intact if it can be read. Later variants
+/// are better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Integrity {
@@ -89,12 +102,17 @@ pub struct Attachment {
     pub id: u64,
     /// See [`Owner::since_ms`].
     pub since_ms: u64,
-    /// Identifies the image in the workload's directory. The workload never uses it for another volume.
-    pub file_number: u64,
-    /// The least length of that image in bytes.
+    /// The least length of the volume file in bytes.
     pub image_bytes: u64,
     /// The workload's last generation before it has got the volume.
     pub after_generation: u64,
+}
+
+impl Attachment {
+    /// Whether both refer to one ownership of one volume.
+    pub(crate) fn is_same_ownership(&self, other: &Self) -> bool {
+        self.id == other.id && self.since_ms == other.since_ms
+    }
 }
 
 impl VolumeRecord {
@@ -125,8 +143,8 @@ impl VolumeRecord {
     /// Whether a copy with `version` is proved to have all writes of the content.
     pub(crate) fn is_contained_in(&self, version: &DiskVersion) -> bool {
         let is_comparable = version.commit.is_some() && !self.content.version.is_unlabeled();
-        self.is_current(version)
-            || is_comparable && self.content.version.containment_in(version) == Containment::Contained
+        let is_successor = is_comparable && self.content.version.containment_in(version) == Containment::Contained;
+        self.is_current(version) || is_successor
     }
 
     /// Makes the copy on `host` the content.
@@ -164,7 +182,7 @@ impl VolumeCopy {
 
     fn to_disk_copy(&self) -> DiskCopy {
         let mut version = self.version.clone();
-        // Without its label or its metadata, nothing shows which writes an image has.
+        // Without its label or its metadata, nothing shows which writes a copy has.
         if version.is_unlabeled() || version.commit.is_none() {
             version.lineage = Lineage::default();
             version.generation = version.generation.max(1);

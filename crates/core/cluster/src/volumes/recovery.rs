@@ -70,8 +70,10 @@ impl ClusterView {
         let mut volumes = Vec::new();
         for volume in self.volumes.values() {
             let has_lost_owner = volume.owner.is_some() && !volume.is_deleted && self.owner_of(volume).is_none();
-            let is_in_doubt = has_lost_owner || volume.owner.is_none() && self.may_be_outdated(volume);
-            if volume.is_owned_by(workload) || is_in_doubt && workload.requirements.volumes.contains(&volume.name) {
+            let may_have_unknown_owner = volume.owner.is_none() && self.may_be_outdated(volume);
+            let is_in_doubt = has_lost_owner || may_have_unknown_owner;
+            let blocks_start = is_in_doubt && workload.requirements.volumes.contains(&volume.name);
+            if volume.is_owned_by(workload) || blocks_start {
                 volumes.push(volume);
             }
         }

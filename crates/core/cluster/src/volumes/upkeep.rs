@@ -1,9 +1,9 @@
-//! Decides what a host does about its copy of each volume: where it keeps it, and when it scrubs, fetches or deletes it.
+//! Decides what a host does about its copy of each volume: when it labels, scrubs, fetches or deletes it.
 
-use super::local::{ImageLocation, LocalImage, LocalVolume, PlannedVolumeStep, VolumeKey, VolumeStep};
+use super::local::{LocalCopy, LocalVolume, PlannedVolumeStep, VolumeKey, VolumeStep};
 use super::queries::WANTED_COPIES;
 use super::record::{Integrity, VolumeCopy, VolumeRecord};
-use crate::desired::{DesiredState, HostName, WorkloadState};
+use crate::desired::{HostName, WorkloadState};
 use crate::invariants;
 use crate::lineage::Containment;
 use crate::placement::has_report_space;
@@ -65,45 +65,13 @@ impl Reconciler {
             return Some(VolumeStep::Update(Box::new(restored)));
         }
         let Some(volume) = stored else {
-            let image = local.images.iter().find(|image| is_released(view, image))?;
-            return Some(VolumeStep::SetAside(image.location.clone(), "no record of its volume exists".into()));
+            let is_unused = local.copy.is_some() && local.is_released(view);
+            return is_unused.then(|| VolumeStep::SetAside("no record of its volume exists".into()));
         };
         let age = Duration::from_millis(self.now_ms.abs_diff(volume.changed_ms)).min(self.connected_for());
         let upkeep = Upkeep { reconciler: self, view, host: &self.local_host, volume, local, age };
         if volume.is_deleted || volume.id != key.id { upkeep.remove(key) } else { upkeep.maintain() }
     }
-}
-
-/// Returns whether no process and no workload has a use for `image`.
-pub(crate) fn is_released(view: &ClusterView, image: &LocalImage) -> bool {
-    let ImageLocation::Workload { name, changed_ms, attachment } = &image.location else { return true };
-    if image.is_open {
-        return false;
-    }
-    let has_left = view.volumes.get(&attachment.name).is_some_and(|volume| volume.has_left(attachment));
-    match view.workloads.get(name) {
-        None => has_left,
-        Some(workload) if workload.has_other_format() => false,
-        Some(workload) if workload.requested.desired == DesiredState::Deleted => {
-            has_left || workload.requested.changed_ms >= *changed_ms
-        }
-        // The record may be older than the attachment.
-        Some(workload) => {
-            !workload.attached.contains(attachment) && (has_left || workload.requested.changed_ms > *changed_ms)
-        }
-    }
-}
-
-/// Orders two images of a volume on one host. The greater one stays.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Preference {
-    /// The rules for a workload's disks decide about it.
-    is_in_use: bool,
-    has_content: bool,
-    is_usable: bool,
-    is_attached: bool,
-    /// It has a dirty map, which makes the next join cheap.
-    is_established: bool,
 }
 
 /// What one host knows about one volume.
@@ -118,8 +86,9 @@ struct Upkeep<'a> {
 }
 
 impl Upkeep<'_> {
-    fn copy_of(&self, image: &LocalImage) -> Option<VolumeCopy> {
-        image.to_copy(self.volume.copies.get(self.host))
+    /// Returns the record's entry for this host's copy, if that has data.
+    fn entry(&self) -> Option<VolumeCopy> {
+        self.local.copy.as_ref()?.to_entry(self.volume.copies.get(self.host))
     }
 
     /// Returns the owner, if its next start is on this host.
@@ -140,21 +109,11 @@ impl Upkeep<'_> {
     /// Removes what this host has of the volume `key`, which was deleted or has lost its name.
     fn remove(&self, key: &VolumeKey) -> Option<VolumeStep> {
         let Self { view, volume, local, .. } = self;
-        if let Some(image) = local.images.iter().find(|image| is_released(view, image)) {
-            let location = image.location.clone();
-            let Some(copy) = self.copy_of(image) else { return Some(VolumeStep::Delete(location)) };
-            if volume.id != key.id && volume.replaced_id != Some(key.id) {
-                return Some(VolumeStep::SetAside(location, "another volume has got its name".into()));
-            }
-            // A restored store may have shown the operator an unused volume.
-            let is_unknown = copy.version.containment_in(&volume.content.version) == Containment::Forked;
-            if volume.id == key.id && volume.owner.is_none() && is_unknown {
-                return Some(VolumeStep::SetAside(location, "it has writes that the deleted volume lacked".into()));
-            }
-            return Some(VolumeStep::Delete(location));
-        }
-        if !local.images.is_empty() {
+        if local.is_open {
             return None;
+        }
+        if local.copy.is_some() {
+            return local.is_released(view).then(|| self.remove_copy(key));
         }
         if local.saved.is_some() {
             return Some(VolumeStep::ForgetRecord);
@@ -166,9 +125,24 @@ impl Upkeep<'_> {
         (is_expired && is_everyone_up && is_first_host && !is_wanted()).then_some(VolumeStep::DeleteRecord)
     }
 
+    fn remove_copy(&self, key: &VolumeKey) -> VolumeStep {
+        let volume = self.volume;
+        let Some(copy) = self.entry() else { return VolumeStep::Delete };
+        if volume.id != key.id && volume.replaced_id != Some(key.id) {
+            return VolumeStep::SetAside("another volume has got its name".into());
+        }
+        // A restored store may have shown the operator an unused volume.
+        let is_unknown = copy.version.containment_in(&volume.content.version) == Containment::Forked;
+        if volume.id == key.id && volume.owner.is_none() && is_unknown {
+            return VolumeStep::SetAside("it has writes that the deleted volume lacked".into());
+        }
+        VolumeStep::Delete
+    }
+
     fn maintain(&self) -> Option<VolumeStep> {
         let Self { volume, local, .. } = self;
-        let needs_record = !local.images.is_empty() || self.local_owner().is_some() || self.is_backup_host();
+        let has_files = local.copy.is_some() || local.is_open;
+        let needs_record = has_files || self.local_owner().is_some() || self.is_backup_host();
         if needs_record && local.saved.as_ref().is_none_or(|saved| saved.changed_ms < volume.changed_ms) {
             return Some(VolumeStep::SaveRecord);
         }
@@ -178,37 +152,33 @@ impl Upkeep<'_> {
         if let Some(step) = self.record_first_write() {
             return Some(step);
         }
-        if let [first, second, ..] = &local.images[..] {
-            return self.drop_duplicate(first, second);
-        }
-        let image = local.images.first();
-        if image.is_some_and(|image| image.is_open) {
+        if local.is_open {
             return None;
         }
-        if let Some(step) = image.and_then(|image| self.relocate(image)) {
+        if let Some(step) = self.relabel() {
             return Some(step);
         }
-        let copy = image.and_then(|image| self.copy_of(image));
+        let copy = self.entry();
         if volume.copies.get(self.host) != copy.as_ref() {
             let mut updated = VolumeRecord::clone(volume);
             updated.copies.retain(|host, _| host != self.host && self.view.hosts.contains_key(host));
             updated.copies.extend(copy.map(|copy| (self.host.clone(), copy)));
             return Some(VolumeStep::Update(Box::new(updated)));
         }
-        if let Some(step) = self.obtain(image, copy.as_ref()) {
+        if let Some(step) = self.obtain(copy.as_ref()) {
             return Some(step);
         }
-        let image = image?;
+        let own = local.copy.as_ref()?;
         if !self.view.is_at_rest(volume) || self.age < REGISTRATION_DELAY {
             return None;
         }
-        if let Some(step) = self.adopt(image) {
+        if let Some(step) = self.adopt(own) {
             return Some(step);
         }
-        if let Some(step) = self.drop_surplus(image, &copy?) {
+        if let Some(step) = self.drop_surplus(&copy?) {
             return Some(step);
         }
-        image.is_scrub_due.then(|| VolumeStep::Scrub(image.location.clone()))
+        own.is_scrub_due.then_some(VolumeStep::Scrub)
     }
 
     /// Records that this host has a replica from after the last seal.
@@ -225,60 +195,22 @@ impl Upkeep<'_> {
         Some(VolumeStep::Update(Box::new(updated)))
     }
 
-    /// Returns whether `copy`, which is `image`, can serve as this host's copy of the content.
-    fn has_content(&self, image: &LocalImage, copy: &VolumeCopy) -> bool {
-        let is_next_sealed = self.local_owner().is_some() && !is_released(self.view, image);
-        self.volume.is_current(&copy.version) || is_next_sealed && self.volume.is_contained_in(&copy.version)
-    }
-
-    fn preference(&self, image: &LocalImage) -> Preference {
-        let copy = self.copy_of(image);
-        let is_attached = !is_released(self.view, image);
-        Preference {
-            is_in_use: image.is_open || is_attached && copy.is_some() && !self.view.is_final(self.volume),
-            has_content: copy.as_ref().is_some_and(|copy| self.has_content(image, copy)),
-            is_usable: copy.is_some_and(|copy| copy.integrity != Integrity::Damaged),
-            is_attached,
-            is_established: image.location != ImageLocation::Incoming,
+    /// Returns whether this host's `copy` can serve as a copy of the content.
+    fn has_content(&self, copy: &VolumeCopy) -> bool {
+        if self.volume.is_current(&copy.version) {
+            return true;
         }
+        let is_next_sealed = self.local_owner().is_some() && !self.local.is_released(self.view);
+        is_next_sealed && self.volume.is_contained_in(&copy.version)
     }
 
-    /// Removes the worse of two images.
-    fn drop_duplicate(&self, first: &LocalImage, second: &LocalImage) -> Option<VolumeStep> {
-        let is_first_better = self.preference(first) >= self.preference(second);
-        let kept = if is_first_better { first } else { second };
-        let dropped = if is_first_better { second } else { first };
-        if dropped.is_open {
+    /// Makes a copy that no workload has a disk of the owner, or removes it if it can never become one.
+    fn relabel(&self) -> Option<VolumeStep> {
+        let Self { view, volume, local, .. } = self;
+        if local.copy.is_none() || !local.is_released(view) {
             return None;
         }
-        let location = dropped.location.clone();
-        let Some(copy) = self.copy_of(dropped) else { return Some(VolumeStep::Delete(location)) };
-        let Some(successor) = self.copy_of(kept) else {
-            return Some(VolumeStep::SetAside(location, "a workload uses another copy on this host".into()));
-        };
-        if kept.integrity == Integrity::Unverified {
-            return Some(VolumeStep::Scrub(kept.location.clone()));
-        }
-        // The damage that the record lists may be that of the other image.
-        if kept.integrity == Integrity::Damaged && dropped.integrity == Integrity::Unverified {
-            return Some(VolumeStep::Scrub(location));
-        }
-        Some(match copy.reason_to_keep(&successor) {
-            Some(reason) => VolumeStep::SetAside(location, reason),
-            None => VolumeStep::Delete(location),
-        })
-    }
-
-    /// Moves this host's only image to where the records want it.
-    fn relocate(&self, image: &LocalImage) -> Option<VolumeStep> {
-        let Self { view, volume, .. } = self;
-        if !is_released(view, image) {
-            return None;
-        }
-        let Some(copy) = self.copy_of(image) else { return Some(VolumeStep::Delete(image.location.clone())) };
-        if image.location != ImageLocation::Detached {
-            return Some(VolumeStep::Detach(image.location.clone()));
-        }
+        let Some(copy) = self.entry() else { return Some(VolumeStep::Delete) };
         let owner = view.owner_of(volume)?;
         let attachment = owner.attached.iter().find(|attachment| volume.matches(attachment))?;
         if !self.is_outdated_or_current(&copy) {
@@ -288,7 +220,7 @@ impl Upkeep<'_> {
                 return None;
             }
             let reason = "it has writes that the workload has not started from".into();
-            return Some(VolumeStep::SetAside(ImageLocation::Detached, reason));
+            return Some(VolumeStep::SetAside(reason));
         }
         let is_current = view.is_final(volume) && volume.is_current(&copy.version);
         let is_disk_host = self.local_owner().is_some();
@@ -296,11 +228,14 @@ impl Upkeep<'_> {
         let has_space = is_disk_host
             || self.is_backup_host()
             || has_report_space(view, self.host, &owner.name, owner.requirements.disks);
-        // An older copy in the directory of the last primary would pass for that primary's.
-        if has_process || !has_space || self.reconciler.has_lost_images(owner) || is_disk_host && !is_current {
+        if has_process || !has_space {
             return None;
         }
-        Some(VolumeStep::Attach {
+        // An older copy among the disks of the last primary would pass for that primary's.
+        if is_disk_host && !is_current {
+            return None;
+        }
+        Some(VolumeStep::Relabel {
             workload: owner.name.clone(),
             attachment: attachment.clone(),
             generation: if is_current { volume.content.version.generation } else { 0 },
@@ -309,12 +244,15 @@ impl Upkeep<'_> {
     }
 
     /// Gets the content, if this host should have it and lacks it.
-    fn obtain(&self, image: Option<&LocalImage>, copy: Option<&VolumeCopy>) -> Option<VolumeStep> {
+    fn obtain(&self, copy: Option<&VolumeCopy>) -> Option<VolumeStep> {
         let Self { view, volume, .. } = self;
-        let has_content = image.zip(copy).is_some_and(|(image, copy)| self.has_content(image, copy));
+        let has_content = copy.is_some_and(|copy| self.has_content(copy));
         let needs_repair =
             copy.is_some_and(|copy| copy.integrity == Integrity::Damaged && volume.is_current(&copy.version));
-        if has_content && !needs_repair || !view.is_final(volume) || view.may_be_outdated(volume) {
+        if has_content && !needs_repair {
+            return None;
+        }
+        if !view.is_final(volume) || view.may_be_outdated(volume) {
             return None;
         }
         let is_needed_here = self.local_owner().is_some_and(|owner| self.is_needed_by(owner));
@@ -328,8 +266,9 @@ impl Upkeep<'_> {
         sources.retain(|host| host != self.host);
         let is_source_damaged = volume.copies[sources.first()?].integrity == Integrity::Damaged;
         // Damage is spread only if the workload could not run otherwise, or to keep the other files twice.
-        let accepts_damage =
-            !has_content && (is_needed_here || copy.is_none() && is_source_damaged && sources.len() < WANTED_COPIES);
+        let is_only_copy_damaged = is_source_damaged && sources.len() < WANTED_COPIES;
+        let is_second_copy = copy.is_none() && is_only_copy_damaged;
+        let accepts_damage = !has_content && (is_needed_here || is_second_copy);
         if is_source_damaged && !accepts_damage && !needs_repair {
             return None;
         }
@@ -382,27 +321,27 @@ impl Upkeep<'_> {
         candidates.into_iter().map(|host| &host.name).collect()
     }
 
-    /// Makes `image` the content of a detached volume, if it contains that and no copy equals it. An interrupted resize
-    /// leaves such an image.
-    fn adopt(&self, image: &LocalImage) -> Option<VolumeStep> {
+    /// Makes `own` the content of a detached volume, if it contains that and no copy equals it. An interrupted resize
+    /// leaves such a copy.
+    fn adopt(&self, own: &LocalCopy) -> Option<VolumeStep> {
         let Self { view, volume, .. } = self;
-        let content = image.content.as_ref().filter(|content| volume.is_contained_in(&content.version))?;
+        let content = own.content.as_ref().filter(|content| volume.is_contained_in(&content.version))?;
         let has_current_copy = volume.copies.values().any(|copy| volume.is_current(&copy.version));
         if has_current_copy || volume.owner.is_some() || view.may_be_outdated(volume) {
             return None;
         }
         let mut updated = VolumeRecord::clone(volume);
-        updated.set_content(self.host, content.clone(), image.integrity);
+        updated.set_content(self.host, content.clone(), own.integrity);
         updated.mark_changed(self.reconciler.now_ms);
         Some(VolumeStep::Update(Box::new(updated)))
     }
 
-    /// Removes an old or damaged detached copy, once enough other hosts have verified theirs.
-    fn drop_surplus(&self, image: &LocalImage, copy: &VolumeCopy) -> Option<VolumeStep> {
+    /// Removes an old or damaged copy that no workload has, once enough other hosts have verified theirs.
+    fn drop_surplus(&self, copy: &VolumeCopy) -> Option<VolumeStep> {
         let Self { view, volume, .. } = self;
         let is_useful = volume.is_current(&copy.version) && copy.integrity != Integrity::Damaged;
         let is_settled = self.age > REPORT_DELAY && !view.may_be_outdated(volume);
-        if is_useful || image.location != ImageLocation::Detached || !is_settled {
+        if is_useful || !self.local.is_released(view) || !is_settled {
             return None;
         }
         let mut verified = view.reliable_holders(volume);
@@ -411,8 +350,8 @@ impl Upkeep<'_> {
             return None;
         }
         Some(match copy.reason_to_keep(&volume.copies[verified[0]]) {
-            Some(reason) => VolumeStep::SetAside(ImageLocation::Detached, reason),
-            None => VolumeStep::Delete(ImageLocation::Detached),
+            Some(reason) => VolumeStep::SetAside(reason),
+            None => VolumeStep::Delete,
         })
     }
 }

@@ -179,19 +179,6 @@ fn lost_or_older_disk_is_not_replaced_silently() {
 }
 
 #[test]
-fn removal_keeps_the_disks_unless_told_otherwise() {
-    let mut cluster = protected_cluster();
-    cluster.change("vm", WorkloadState::request_stop);
-    cluster.run_for(5);
-    cluster.change("vm", |workload| {
-        workload.requested.desired = DesiredState::Deleted;
-        workload.requested.keeps_data = true;
-    });
-    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| !cluster.has_workload_record("vm")));
-    assert_eq!(set_aside_copies(&cluster), [1, 1, 0]);
-}
-
-#[test]
 fn cold_start_waits_only_for_backups_of_the_last_generation() {
     let mut cluster = protected_cluster();
     cluster.kill_host("c");

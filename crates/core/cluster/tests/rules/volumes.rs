@@ -52,6 +52,15 @@ fn has_intact_copy(cluster: &SimCluster, host: &str) -> bool {
 }
 
 #[test]
+fn removal_keeps_the_disks_unless_told_otherwise() {
+    let mut cluster = cluster_with_detached_volume();
+    assert!(!cluster.has_workload_record("vm"));
+    assert!(has_intact_copy(&cluster, "a") && has_intact_copy(&cluster, "b"));
+    cluster.remove_volume("vm", false);
+    wait_for(&mut cluster, |cluster| cluster.any_disk("a", "vm").or(cluster.any_disk("b", "vm")).is_none());
+}
+
+#[test]
 fn next_workload_uses_the_copies_that_the_hosts_have() {
     let mut cluster = cluster_with_detached_volume();
     cluster.volume_steps.clear();
@@ -59,7 +68,7 @@ fn next_workload_uses_the_copies_that_the_hosts_have() {
     assert_eq!(cluster.backup_host("vm"), Some(host("a")));
     for (host, step) in &cluster.volume_steps {
         assert!(
-            matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord | VolumeStep::Attach { .. }),
+            matches!(step, VolumeStep::Update(_) | VolumeStep::SaveRecord | VolumeStep::Relabel { .. }),
             "{host}: {step:?}"
         );
     }

@@ -126,6 +126,7 @@ impl SimCluster {
         {
             sim_host.restore_found_ms = None;
         }
+        let mut newer_records = Vec::new();
         for (workload, directory) in &mut sim_host.directories {
             let has_process = sim_host.processes.contains_key(workload);
             // A daemon also notices an old record without a restore of its own report.
@@ -138,19 +139,22 @@ impl SimCluster {
                 );
             }
             let Some(record) = self.store.view.workloads.get(workload) else { continue };
-            let needs_old_record = directory.attachments().iter().any(|attachment| {
-                !record.attached.contains(attachment) && (has_process || directory.disks.contains_key(&attachment.name))
-            });
+            let has_lost_volume =
+                directory.attachments().iter().any(|attachment| !record.attached.contains(attachment));
+            let needs_old_record = has_process && has_lost_volume;
             let is_older = |saved: &WorkloadState| {
                 saved.requirements.record_id == record.requirements.record_id && record.supersedes(saved)
             };
             if directory.record.as_ref().is_none_or(is_older) && !needs_old_record {
-                directory.record = Some(record.clone());
+                newer_records.push(record.clone());
             }
             for Disk { copy, .. } in directory.disks.values_mut() {
                 copy.predates_restore |= is_restored;
                 copy.is_from_primary &= !is_rolled_back;
             }
+        }
+        for record in newer_records {
+            sim_host.set_record(&record.name.clone(), Some(record));
         }
         let mut report = self.report(name);
         report.replicas.retain(|workload, replica| is_of_workload(replica, self.store.view.workloads.get(workload)));
@@ -371,16 +375,18 @@ impl SimCluster {
 
     /// Makes the directory on the host `name` belong to `record`. Returns false if an earlier workload still runs there.
     pub(super) fn prepare_directory(&mut self, name: &HostName, record: &WorkloadState) -> bool {
-        let saved = self.directory_mut(&name.0, &record.name.0).record.get_or_insert_with(|| record.clone());
-        if saved.requirements.record_id == record.requirements.record_id {
-            return true;
+        let has_process = self.process(name, &record.name).is_some();
+        match &self.directory_mut(&name.0, &record.name.0).record {
+            Some(saved) if saved.requirements.record_id == record.requirements.record_id => return true,
+            Some(_) if has_process => return false,
+            Some(_) => {
+                self.host_mut(&name.0).set_record(&record.name, None);
+                self.set_aside(name, &record.name);
+                *self.directory_mut(&name.0, &record.name.0) = Directory::default();
+            }
+            None => {}
         }
-        if self.process(name, &record.name).is_some() {
-            return false;
-        }
-        self.set_aside(name, &record.name);
-        *self.directory_mut(&name.0, &record.name.0) =
-            Directory { record: Some(record.clone()), ..Directory::default() };
+        self.host_mut(&name.0).set_record(&record.name, Some(record.clone()));
         true
     }
 
@@ -444,13 +450,10 @@ impl SimCluster {
                 }
             }
             Step::KillPredecessor => self.kill_process(name, workload),
-            Step::RemoveFiles { sets_aside } => {
-                if sets_aside {
-                    self.set_aside(name, workload);
-                }
-                for disk in self.disk_names(name, workload) {
-                    self.assert_may_overwrite(name, &disk, Data::default());
-                }
+            Step::RemoveFiles => {
+                self.host_mut(&name.0).set_record(workload, None);
+                // The disk of a workload without a volume's record outlives the directory too.
+                self.set_aside(name, workload);
                 self.host_mut(&name.0).directories.remove(workload);
             }
             _ if primary.is_none() => {}

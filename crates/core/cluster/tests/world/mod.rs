@@ -377,8 +377,8 @@ impl SimCluster {
         disks.extend((record.requirements.record_id == 0).then(|| workload.0.clone()));
         for disk in disks {
             let fetched = recovery.volumes.iter().find(|volume| volume.name == disk).and_then(|volume| {
-                let mut images = self.hosts.values().flat_map(|sim_host| sim_host.images(&volume.key()));
-                images.find(|image| volume.is_current(&image.version(true)))
+                let mut copies = self.hosts.values().filter_map(|sim_host| sim_host.copy_of(&volume.key()));
+                copies.find(|copy| volume.is_current(&copy.version(true)))
             });
             let chosen = fetched.or(self.any_disk(&recovery.host.0, &disk));
             let data = chosen.map_or_else(Data::default, |chosen| chosen.data);

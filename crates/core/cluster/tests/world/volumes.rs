@@ -1,10 +1,10 @@
-//! A model of named volumes: the hosts' images, the execution of the reconciler's steps, and the operator's commands.
+//! A model of named volumes: the hosts' copies, the execution of the reconciler's steps, and the operator's commands.
 //!
 //! The volumes of the workload `db` are `db`, `db.2` and so on. Each has a [`History`], which outlives the workload.
 
 use super::*;
 
-/// How often an idle image is scrubbed, in ticks.
+/// How often an idle copy is scrubbed, in ticks.
 const SCRUB_TICKS: u64 = 300;
 
 /// The result of a scrub, which is void once the data changes.
@@ -15,12 +15,13 @@ pub struct Scrub {
     tick: u64,
 }
 
-/// What a host has of one volume outside a workload's directory.
+/// What a host has of one volume. The model keeps a copy that is a workload's disk in [`Directory::disks`].
 #[derive(Clone, Debug, Default)]
 pub struct VolumeDirectory {
     saved: Option<VolumeRecord>,
     pub detached: Option<Disk>,
-    incoming: Option<Disk>,
+    /// The workload for which the detached copy is still labeled.
+    last_user: Option<VolumeUser>,
 }
 
 impl Disk {
@@ -48,12 +49,10 @@ impl Disk {
         }
     }
 
-    fn to_image(&self, location: ImageLocation, is_open: bool, tick: u64) -> LocalImage {
+    fn to_local_copy(&self, is_open: bool, tick: u64) -> LocalCopy {
         let has_data = !is_open && !self.copy.is_incomplete && self.lineage.branch != BranchId::default();
         let scrub = if has_data { self.last_scrub() } else { None };
-        LocalImage {
-            location,
-            is_open,
+        LocalCopy {
             content: has_data.then(|| self.content()),
             integrity: scrub.map_or(Integrity::Unverified, |scrub| scrub.integrity),
             is_scrub_due: scrub.is_none_or(|scrub| tick > scrub.tick + SCRUB_TICKS),
@@ -62,40 +61,79 @@ impl Disk {
 }
 
 impl SimHost {
-    /// Returns the images of the volume `key`.
-    pub fn images(&self, key: &VolumeKey) -> Vec<&Disk> {
-        let mut images = Vec::new();
-        if let Some(directory) = self.volumes.get(key) {
-            images.extend(&directory.incoming);
-            images.extend(&directory.detached);
+    /// Returns the workload whose disk the copy of the volume `key` is.
+    fn user_of(&self, key: &VolumeKey) -> Option<&WorkloadName> {
+        let has_copy = |directory: &Directory| {
+            let is_listed = directory.attachment(&key.name).is_some_and(|attachment| attachment.id == key.id);
+            is_listed && directory.disks.contains_key(&key.name)
+        };
+        self.directories.iter().find(|(_, directory)| has_copy(directory)).map(|(name, _)| name)
+    }
+
+    /// Returns the copy of the volume `key`.
+    pub fn copy_of(&self, key: &VolumeKey) -> Option<&Disk> {
+        let detached = self.volumes.get(key).and_then(|directory| directory.detached.as_ref());
+        let Some(user) = self.user_of(key) else { return detached };
+        assert!(detached.is_none(), "a host has one copy of {key:?}");
+        self.directories[user].disks.get(&key.name)
+    }
+
+    fn copy_mut(&mut self, key: &VolumeKey) -> Option<&mut Disk> {
+        match self.user_of(key).cloned() {
+            Some(user) => self.directories.get_mut(&user)?.disks.get_mut(&key.name),
+            None => self.volumes.get_mut(key)?.detached.as_mut(),
         }
-        for directory in self.directories.values() {
-            if directory.attachment(&key.name).is_some_and(|attachment| attachment.id == key.id) {
-                images.extend(directory.disks.get(&key.name));
+    }
+
+    fn take_copy(&mut self, key: &VolumeKey) -> Option<Disk> {
+        match self.user_of(key).cloned() {
+            Some(user) => self.directories.get_mut(&user)?.disks.remove(&key.name),
+            None => {
+                let directory = self.volumes.get_mut(key)?;
+                directory.last_user = None;
+                directory.detached.take()
             }
         }
-        images
+    }
+
+    /// Replaces the host's own record of `workload`. That decides which of the copies with its labels are its disks.
+    pub(super) fn set_record(&mut self, workload: &WorkloadName, record: Option<WorkloadState>) {
+        let directory = self.directories.entry(workload.clone()).or_default();
+        for attachment in directory.attachments().to_vec() {
+            let Some(disk) = directory.disks.remove(&attachment.name) else { continue };
+            let volume = self.volumes.entry(attachment.key()).or_default();
+            assert!(volume.detached.replace(disk).is_none(), "a host has one copy of {}", attachment.name);
+            volume.last_user = Some(VolumeUser { workload: workload.clone(), attachment });
+        }
+        directory.record = record;
+        for attachment in directory.attachments().to_vec() {
+            let Some(volume) = self.volumes.get_mut(&attachment.key()) else { continue };
+            let is_own =
+                |user: &mut VolumeUser| user.workload == *workload && user.attachment.since_ms == attachment.since_ms;
+            if volume.last_user.take_if(is_own).is_some() {
+                directory.disks.extend(volume.detached.take().map(|disk| (attachment.name, disk)));
+            }
+        }
     }
 
     pub(super) fn local_volumes(&self, tick: u64) -> BTreeMap<VolumeKey, LocalVolume> {
         let mut volumes = BTreeMap::<VolumeKey, LocalVolume>::new();
-        for (key, VolumeDirectory { saved, detached, incoming }) in &self.volumes {
+        for (key, VolumeDirectory { saved, detached, .. }) in &self.volumes {
             let local = volumes.entry(key.clone()).or_default();
             local.saved.clone_from(saved);
-            local.images.extend(detached.iter().map(|disk| disk.to_image(ImageLocation::Detached, false, tick)));
-            local.images.extend(incoming.iter().map(|disk| disk.to_image(ImageLocation::Incoming, false, tick)));
+            local.copy = detached.as_ref().map(|disk| disk.to_local_copy(false, tick));
         }
         for (name, directory) in &self.directories {
-            let Some(record) = &directory.record else { continue };
-            for attachment in &record.attached {
-                let Some(disk) = directory.disks.get(&attachment.name) else { continue };
-                let location = ImageLocation::Workload {
-                    name: name.clone(),
-                    changed_ms: record.requested.changed_ms,
-                    attachment: attachment.clone(),
-                };
-                let image = disk.to_image(location, self.processes.contains_key(name), tick);
-                volumes.entry(attachment.key()).or_default().images.push(image);
+            let has_process = self.processes.contains_key(name);
+            for attachment in directory.attachments() {
+                let disk = directory.disks.get(&attachment.name);
+                let may_create_copy = has_process && self.copy_of(&attachment.key()).is_none();
+                if disk.is_some() || may_create_copy {
+                    let local = volumes.entry(attachment.key()).or_default();
+                    local.copy = disk.map(|disk| disk.to_local_copy(has_process, tick));
+                    local.user = Some(VolumeUser { workload: name.clone(), attachment: attachment.clone() });
+                    local.is_open = has_process;
+                }
             }
         }
         for (key, failed_at) in &self.failed_fetches {
@@ -104,29 +142,6 @@ impl SimHost {
             }
         }
         volumes
-    }
-
-    /// Puts `disk` at `location`, and returns the image that was there.
-    fn replace_image(&mut self, key: &VolumeKey, location: &ImageLocation, disk: Option<Disk>) -> Option<Disk> {
-        let slot = match location {
-            ImageLocation::Incoming => &mut self.volumes.entry(key.clone()).or_default().incoming,
-            ImageLocation::Detached => &mut self.volumes.entry(key.clone()).or_default().detached,
-            ImageLocation::Workload { name, .. } => {
-                let disks = &mut self.directories.get_mut(name).expect("find the directory").disks;
-                let old = disks.remove(&key.name);
-                disks.extend(disk.map(|disk| (key.name.clone(), disk)));
-                return old;
-            }
-        };
-        std::mem::replace(slot, disk)
-    }
-
-    fn take_image(&mut self, key: &VolumeKey, location: &ImageLocation) -> Disk {
-        self.replace_image(key, location, None).expect("the image exists")
-    }
-
-    fn put_image(&mut self, key: &VolumeKey, location: &ImageLocation, disk: Disk) {
-        assert!(self.replace_image(key, location, Some(disk)).is_none(), "an image of {key:?} is overwritten");
     }
 }
 
@@ -155,24 +170,16 @@ impl SimCluster {
             VolumeStep::DeleteRecord => self.store.view.volumes.retain(|_, volume| Some(&*volume) != stored),
             VolumeStep::SaveRecord => sim_host.volumes.entry(key).or_default().saved = stored.cloned(),
             VolumeStep::ForgetRecord => drop(sim_host.volumes.remove(&key)),
-            VolumeStep::Create => self.add_incoming(name, &view.volumes[&key.name], Disk::default()),
+            VolumeStep::Create => self.install(name, &view.volumes[&key.name], Disk::default()),
             VolumeStep::Fetch { sources, accepts_damage } => {
                 self.fetch(name, &view.volumes[&key.name], &sources, accepts_damage)
             }
-            VolumeStep::Scrub(location) => {
-                let mut disk = sim_host.take_image(&key, &location);
-                disk.scrub(tick);
-                sim_host.put_image(&key, &location, disk);
-            }
-            VolumeStep::Detach(location) => {
-                let disk = sim_host.take_image(&key, &location);
-                sim_host.put_image(&key, &ImageLocation::Detached, disk);
-            }
-            VolumeStep::Attach { workload, attachment, generation, is_from_primary } => {
+            VolumeStep::Scrub => sim_host.copy_mut(&key).expect("the copy exists").scrub(tick),
+            VolumeStep::Relabel { workload, attachment, generation, is_from_primary } => {
                 let is_prepared = self.prepare_directory(name, &view.workloads[&workload]);
                 let sim_host = self.host_mut(&name.0);
                 if is_prepared && sim_host.directories[&workload].attachment(&key.name) == Some(&attachment) {
-                    let mut disk = sim_host.take_image(&key, &ImageLocation::Detached);
+                    let mut disk = sim_host.take_copy(&key).expect("the copy exists");
                     let is_from_primary = is_from_primary && generation > 0;
                     disk.copy = DiskCopy {
                         generation,
@@ -180,31 +187,38 @@ impl SimCluster {
                         is_damaged: disk.copy.is_damaged,
                         ..DiskCopy::default()
                     };
-                    sim_host.put_image(
-                        &key,
-                        &ImageLocation::Workload { name: workload, changed_ms: 0, attachment },
-                        disk,
-                    );
+                    self.directory_mut(&name.0, &workload.0).disks.insert(key.name, disk);
                 }
             }
-            VolumeStep::Delete(location) => {
-                let disk = sim_host.take_image(&key, &location);
+            VolumeStep::Delete => {
+                let disk = sim_host.take_copy(&key).expect("the copy exists");
                 self.assert_not_last_copy(name, &key, &disk);
             }
-            VolumeStep::SetAside(location, _) => {
-                let disk = sim_host.take_image(&key, &location);
+            VolumeStep::SetAside(_) => {
+                let disk = sim_host.take_copy(&key).expect("the copy exists");
                 sim_host.set_aside.push((key.name, disk.data));
             }
         }
     }
 
-    fn add_incoming(&mut self, name: &HostName, volume: &VolumeRecord, source: Disk) {
+    /// Replaces the copy on the host `name` with one of `source`, which has the content of `volume`.
+    fn install(&mut self, name: &HostName, volume: &VolumeRecord, source: Disk) {
+        let tick = self.tick;
+        let key = volume.key();
         let mut disk = Disk { copy: DiskCopy::default(), lineage: volume.content.version.lineage.clone(), ..source };
-        disk.scrub(self.tick);
+        disk.scrub(tick);
+        let integrity = disk.to_local_copy(false, tick).integrity;
         let sim_host = self.host_mut(&name.0);
-        if !sim_host.is_disk_full {
-            sim_host.volumes.entry(volume.key()).or_default().saved = Some(volume.clone());
-            sim_host.put_image(&volume.key(), &ImageLocation::Incoming, disk);
+        if sim_host.is_disk_full {
+            return;
+        }
+        let old = sim_host.take_copy(&key);
+        let directory = VolumeDirectory { saved: Some(volume.clone()), detached: Some(disk), last_user: None };
+        sim_host.volumes.insert(key.clone(), directory);
+        let Some(old) = old else { return };
+        match old.to_local_copy(false, tick).reason_to_keep(name, volume, integrity) {
+            Some(_) => sim_host.set_aside.push((key.name, old.data)),
+            None => self.assert_not_last_copy(name, &key, &old),
         }
     }
 
@@ -214,16 +228,16 @@ impl SimCluster {
             return;
         }
         let reachable = sources.iter().filter(|source| self.is_daemon_connected(source));
-        let images = reachable.flat_map(|source| self.hosts[source].images(&volume.key()));
-        let current = images.filter(|disk| disk.is_readable() && volume.is_current(&disk.version(true)));
+        let copies = reachable.filter_map(|source| self.hosts[source].copy_of(&volume.key()));
+        let current = copies.filter(|disk| disk.is_readable() && volume.is_current(&disk.version(true)));
         let tick = self.tick;
         match current.min_by_key(|disk| disk.has_bad_block).cloned() {
-            Some(disk) if accepts_damage || !disk.has_bad_block => self.add_incoming(name, volume, disk),
+            Some(disk) if accepts_damage || !disk.has_bad_block => self.install(name, volume, disk),
             _ => _ = self.host_mut(&name.0).failed_fetches.insert(volume.key(), tick),
         }
     }
 
-    /// Checks that another image has all that `disk`, which `name` has just destroyed, had.
+    /// Checks that another copy has all that `disk`, which `name` has just destroyed, had.
     fn assert_not_last_copy(&self, name: &HostName, key: &VolumeKey, disk: &Disk) {
         let history = &self.histories[&key.name];
         let data = history.acknowledged_part(disk.data);
@@ -236,18 +250,17 @@ impl SimCluster {
             let is_intact = other.is_readable() && (disk.has_bad_block || !other.has_bad_block);
             history.contains(other.data, data) && (is_intact || was_intact)
         };
-        let has_other = self.hosts.values().flat_map(|sim_host| sim_host.images(key)).any(is_as_good);
+        let has_other = self.hosts.values().filter_map(|sim_host| sim_host.copy_of(key)).any(is_as_good);
         assert!(has_other, "{name} destroys the last intact copy of {key:?}, {disk:?}: {}", self.describe());
     }
 
-    /// Returns the hosts that have a readable image of the volume `name`, apart from those that were set aside.
+    /// Returns the hosts that have a readable copy of the volume `name`, apart from those that were set aside.
     pub fn hosts_with_volume(&self, name: &str) -> Vec<HostName> {
         let Some(volume) = self.store.view.volumes.get(name).filter(|volume| !volume.is_deleted) else {
             return Vec::new();
         };
-        let has_image =
-            |host: &&HostName| self.hosts[*host].images(&volume.key()).iter().any(|disk| disk.is_readable());
-        self.hosts.keys().filter(has_image).cloned().collect()
+        let has_copy = |host: &&HostName| self.hosts[*host].copy_of(&volume.key()).is_some_and(Disk::is_readable);
+        self.hosts.keys().filter(has_copy).cloned().collect()
     }
 
     /// Runs `pollux volume create NAME`.
@@ -298,15 +311,15 @@ impl SimCluster {
         let Some(mut volume) = view.volumes.get(name).cloned() else { return };
         let key = volume.key();
         let sim_host = &self.hosts[&host(on)];
-        let is_receiving = sim_host.volumes.get(&key).is_some_and(|directory| directory.incoming.is_some());
-        let can_receive = self.is_daemon_connected(&host(on)) && !sim_host.is_disk_full && !is_receiving;
+        let is_open = sim_host.local_volumes(self.tick).get(&key).is_some_and(|local| local.is_open);
+        let can_receive = self.is_daemon_connected(&host(on)) && !sim_host.is_disk_full && !is_open;
         if !can_receive || volume.is_deleted || volume.owner.is_some() || view.may_be_outdated(&volume) {
             return;
         }
         // In the history, an import is one more write after all that it replaces.
         let lineage = &volume.content.version.lineage;
-        let images = self.hosts.values().flat_map(|sim_host| sim_host.images(&key));
-        let replaced = images.filter(|disk| disk.lineage.branch == lineage.branch).max_by_key(|disk| disk.data.writes);
+        let copies = self.hosts.values().filter_map(|sim_host| sim_host.copy_of(&key));
+        let replaced = copies.filter(|disk| disk.lineage.branch == lineage.branch).max_by_key(|disk| disk.data.writes);
         let history = self.histories.get_mut(name).expect("find the history");
         let replaced = replaced.map(|disk| disk.data).filter(|data| !history.contains(history.acknowledged, *data));
         let base = replaced.unwrap_or(history.acknowledged);
@@ -316,7 +329,7 @@ impl SimCluster {
         let disk = Disk { data: history.append_import(base), lineage, ..Disk::default() };
         volume.set_content(&host(on), disk.content(), Integrity::Intact);
         volume.mark_changed(self.now_ms());
-        self.add_incoming(&host(on), &volume, disk);
+        self.install(&host(on), &volume, disk);
         self.store.view.volumes.insert(name.into(), volume);
     }
 

@@ -185,8 +185,10 @@ impl Chaos<'_> {
             }
             Fault::SlowLink => self.links[host].set_bandwidth(None)?,
             Fault::LostDisk => {
-                for entry in std::fs::read_dir(testbed.host_dir(host).join("workloads"))? {
-                    std::fs::remove_dir_all(entry?.path())?;
+                for directory in ["workloads", "volumes"] {
+                    for entry in std::fs::read_dir(testbed.host_dir(host).join(directory)).into_iter().flatten() {
+                        std::fs::remove_dir_all(entry?.path())?;
+                    }
                 }
             }
             Fault::ReplaceHost => self.replace_host(target)?,

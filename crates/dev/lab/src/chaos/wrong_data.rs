@@ -22,13 +22,13 @@ impl Chaos<'_> {
         &self.deployment.clients[target.workload].name
     }
 
-    fn workload_dir(&self, target: &Target, host: usize) -> PathBuf {
-        self.deployment.testbed.host_dir(host).join("workloads").join(self.name(target))
+    fn volume_file(&self, target: &Target, host: usize) -> Result<PathBuf> {
+        self.deployment.testbed.volume_file(host, self.name(target)).context("the host has no copy")
     }
 
     /// Damages a block of the oldest file in the volume on `host`, or its superblocks. Waits until that is repaired.
     pub(super) fn damage_volume(&self, target: &Target, host: usize, is_metadata: bool) -> Result<()> {
-        let path = self.workload_dir(target, host).join("volume0.img");
+        let path = self.volume_file(target, host)?;
         let volume = Volume::open(&path)?;
         let block = volume.tree.nodes.values().find_map(|node| node.blocks.get(0)).context("the volume has no data")?;
         let offset = u64::from(block.number) * BLOCK_BYTES;
@@ -63,14 +63,14 @@ impl Chaos<'_> {
             run_tool("sh", &["-c", &script, from, to])
         };
         self.stop(name)?;
-        copy(&self.workload_dir(target, target.placement[0]).display().to_string(), &saved)?;
+        copy(&self.volume_file(target, target.placement[0])?.with_file_name("").display().to_string(), &saved)?;
         testbed.run(0, &["start", name])?;
         let placement = testbed.placement(&self.deployment.recover()?[target.workload])?;
         ensure!(are_served(&[client], TIMEOUT)?, "{name} does not serve");
         self.stop(name)?;
         // The chosen host may have lost its replica in the meantime.
         let host = if placement.contains(&host) { host } else { placement[0] };
-        copy(&saved, &self.workload_dir(target, host).display().to_string())?;
+        copy(&saved, &self.volume_file(target, host)?.with_file_name("").display().to_string())?;
         std::fs::remove_dir_all(&saved)?;
         testbed.run(0, &["start", "--no-wait", name])?;
         if host != placement[0] {

@@ -16,7 +16,7 @@ use pollux_arbiter::{Arbiter, Decision, Secret};
 use pollux_codec::message::Greet;
 use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replication::Outcome;
-use pollux_storage::commit::{self, DiskFormat};
+use pollux_storage::commit;
 use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabeledImage, Labeler};
 use pollux_store::random::random_bytes;
 use pollux_types::Generation;
@@ -141,7 +141,7 @@ impl ElectionState {
         for path in writable_images(spec) {
             let mut version = label::read(&path)?.map(|label| label.disk_version(None)).unwrap_or_default();
             if self.primary == self.holder {
-                let commit = commit::read(&path, DiskFormat::of(spec.machine.kind())).unwrap_or(0);
+                let commit = commit::read(&path, spec.machine.disk_format()).unwrap_or(0);
                 version.lineage = version.lineage.after_start(branch, version.generation, commit);
             }
             images.push(LabeledImage { path, lineage: version.lineage });

@@ -15,7 +15,6 @@ use pollux_io::net::{Addressing, DeviceGrant, NetTarget, Nic, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_native::runner::RunnerStore;
 use pollux_replication::Event;
-use pollux_storage::commit::DiskFormat;
 use pollux_storage::image::DiskImage;
 use pollux_storage::scrub::Scrubber;
 use pollux_types::{ConsoleId, SlotId};
@@ -32,7 +31,7 @@ pub(crate) fn open_disks(spec: &Spec) -> Result<Images> {
     let mut images = Vec::new();
     for (slot, disk) in (0..=SlotId::MAX).zip(spec.machine.disks()) {
         let image = DiskImage::open(&disk.path, disk.readonly, disk.mode == DiskMode::Replicated)?;
-        images.push((slot, image.with_format(DiskFormat::of(spec.machine.kind()))));
+        images.push((slot, image.with_format(spec.machine.disk_format())));
     }
     Ok(images)
 }
