@@ -3,8 +3,7 @@
 use crate::set::ProtectedSet;
 use crate::{Pod, lock, probes};
 use pollux_api::{
-    DesiredState, Error, ErrorCode, HostInfo, HostName, ReplicaStatus, Spec, State, StorageRequest, VolumeRequest,
-    WorkloadInfo,
+    DesiredState, Error, ErrorCode, HostInfo, HostName, ReplicaStatus, Spec, State, VolumeRequest, WorkloadInfo,
 };
 use pollux_kubernetes::pod::{PodConfig, REVISION_LABEL};
 use std::collections::BTreeMap;
@@ -97,8 +96,8 @@ fn has_lost_volumes(pod: &Pod, info: &WorkloadInfo) -> bool {
         return false;
     }
     // The daemon serves a volume only from the copy that the next start would use.
-    let request = StorageRequest::Volume { slot: 0, request: VolumeRequest::Usage };
-    pod.daemon.storage(pod.workload_name(), &request).is_err()
+    let first = info.spec.machine.volumes().first().and_then(|volume| volume.name.as_deref());
+    first.is_none_or(|name| pod.daemon.open_volume(name, &VolumeRequest::Usage).is_err())
 }
 
 impl Observation {

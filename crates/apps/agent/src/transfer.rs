@@ -11,9 +11,7 @@ use crate::observation::read_workload;
 use crate::set::{self, ProtectedSet};
 use crate::{POLL_INTERVAL, Pod, lock, read_record_key, steps};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{
-    Connection, DetachedRequest, Error, ErrorCode, Response, State, StorageRequest, VolumeSettings, WorkloadInfo, wire,
-};
+use pollux_api::{Connection, Error, ErrorCode, Response, State, VolumeRequest, VolumeSettings, WorkloadInfo, wire};
 use pollux_kubernetes::pod::{TEMP_DIR, TRANSFER_PORT};
 use pollux_kubernetes::{DataPhase, SetStatus, Transfer};
 use std::io::Write;
@@ -166,7 +164,7 @@ impl Job<'_> {
                 Err(error) if error.code == ErrorCode::AlreadyExists => {}
                 result => result?,
             }
-            let (response, mut volume) = daemon.open_volume(name, &DetachedRequest::Import)?;
+            let (response, mut volume) = daemon.open_volume(name, &VolumeRequest::Import { capacity: None })?;
             expect(response, &Response::Attached)?;
             relay(|| claim.receive(), volume.stream())?;
             Ok(expect(volume.receive()?.0, &Response::Ok)?)
@@ -191,8 +189,8 @@ impl Job<'_> {
 
     fn export_volume(&self, name: &str, workload: Option<&WorkloadInfo>) -> Result<()> {
         let is_named = |volume: &pollux_api::spec::Volume| volume.name.as_deref() == Some(name);
-        let slot = workload.and_then(|info| info.spec.machine.volumes().iter().position(is_named));
-        if slot.is_none() && !self.pod.daemon.volumes(false)?.iter().any(|volume| volume.name == name) {
+        let is_mounted = workload.is_some_and(|info| info.spec.machine.volumes().iter().any(is_named));
+        if !is_mounted && !self.pod.daemon.volumes(false)?.iter().any(|volume| volume.name == name) {
             tracing::info!("the volume {name} does not exist, so its claim stays as it is");
             return Ok(());
         }
@@ -202,21 +200,17 @@ impl Job<'_> {
                 Response::Ok => return Ok(()),
                 response => expect(response, &Response::Attached)?,
             }
-            let mut volume = self.open_export(name, slot)?;
+            let mut volume = self.open_export(name)?;
             relay(|| volume.receive(), claim.stream())?;
             Ok(expect(claim.receive()?.0, &Response::Ok)?)
         })
     }
 
-    /// `slot` is the volume's index in the workload, if that has it. The daemon serves only the newest data.
-    fn open_export(&self, name: &str, slot: Option<usize>) -> Result<Connection> {
+    /// The daemon serves only the newest data.
+    fn open_export(&self, name: &str) -> Result<Connection> {
         let daemon = self.pod.daemon.clone().with_timeout(None);
-        let (response, connection) = match slot {
-            Some(slot) => {
-                daemon.storage(self.pod.workload_name(), &StorageRequest::ExportVolume { slot: slot.try_into()? })?
-            }
-            None => daemon.open_volume(name, &DetachedRequest::Export)?,
-        };
+        let (response, connection) =
+            daemon.open_volume(name, &VolumeRequest::Export { path: String::new(), file_name: None })?;
         expect(response, &Response::Attached)?;
         Ok(connection)
     }

@@ -1,7 +1,6 @@
 //! What the requests of clients and of other daemons do. `http` maps its routes to these.
 
 pub(crate) mod apply;
-mod detached;
 pub mod doctor;
 pub(crate) mod forward;
 pub(crate) mod handler;
@@ -17,5 +16,7 @@ mod runners;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upload;
+mod volume_changes;
+pub(crate) mod volume_files;
 mod volumes;
 mod webhook;

@@ -50,4 +50,4 @@ pub use status::*;
 pub use storage::{CHUNK_BYTES, HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use stream::{ChunkReader, ChunkWriter};
 pub use units::{ByteSize, Interval};
-pub use volume::{DetachedRequest, SpaceLimits, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};
+pub use volume::{SpaceLimits, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};

@@ -44,11 +44,10 @@ pub enum Request {
     File { name: String, file: String },
     /// Between hosts only, for the receiver's files of the workload `name`.
     Storage { name: String, request: crate::StorageRequest },
-    /// Between hosts only, for the receiver's copy of the detached volume `name`.
-    Volume { name: String, request: crate::DetachedRequest },
-    /// Between hosts only. Returns [`Response::Attached`], receives the checksums of an older copy of the volume `name`,
-    /// and returns what differs from that.
-    VolumeChanges { name: String, seed: u64 },
+    /// Between hosts only, for the receiver's copy of the volume `name`, with which no workload runs.
+    Volume { name: String, request: crate::VolumeRequest },
+    /// Between hosts only. Like [`crate::VolumeRequest::Read`], for any copy that has the content of the volume `name`.
+    VolumeContent { name: String },
     /// To a host's gateway. Returns [`Response::Gateway`].
     GatewayStatus,
     /// To a host's gateway, or between hosts. Returns [`Response::Connections`].
@@ -196,7 +195,7 @@ pub enum ReplicaRequest {
     },
     /// Returns [`Response::Disks`] once all replicas have read their disks.
     VerifyDisks,
-    /// Reads or resizes the volume with this index.
+    /// Reads or resizes the volume with this index. While a daemon runs, clients name the volume to it instead.
     Volume {
         slot: u8,
         request: crate::VolumeRequest,
@@ -326,6 +325,8 @@ pub enum Response {
     Chunk {
         offset: u64,
     },
+    /// The payload is a frame of the resync that copies a volume, in either direction.
+    Frame,
     /// All chunks of a file of this length have been sent.
     EndOfFile {
         bytes: u64,

@@ -3,7 +3,7 @@
 //! A file travels in a session as [`Response::Chunk`]s and one [`Response::EndOfFile`], in either direction. Its holes
 //! are not sent.
 
-use crate::{Error, Response, SnapshotIndex, VolumeRequest, wire};
+use crate::{Error, Response, SnapshotIndex, wire};
 use pollux_cluster::HostName;
 use rustix::fs::{SeekFrom, seek};
 use serde::{Deserialize, Serialize};
@@ -15,40 +15,16 @@ use std::path::PathBuf;
 /// The most data that [`send_file`] reads and sends at a time.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
-/// A request for a workload's files. Without a `host`, it goes to the host with the newest disks, and fails while the
-/// workload runs. `slot` is the index of a volume.
+/// A request for the files that one host keeps for a workload, other than its volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StorageRequest {
-    /// Reads or resizes a volume, as a replica does.
-    Volume { slot: u8, request: VolumeRequest },
-    /// Returns [`Response::Attached`], and then the volume's image.
-    ReadVolume { slot: u8 },
-    /// Like `ReadVolume`, but only while the workload runs. The daemon that receives the request takes a snapshot.
-    SnapshotVolume { slot: u8 },
-    /// Returns [`Response::Attached`], and then the volume's files as a tar archive.
-    ExportVolume { slot: u8 },
-    /// Returns [`Response::Attached`], receives an image, and returns [`Response::Ok`] once it has replaced the old one.
-    ReplaceVolume { slot: u8 },
     /// Deletes the disks in `set-aside/NAME@TIME`. Returns [`Response::Ok`].
     RemoveSetAside { host: HostName, time_ms: u64 },
     /// Returns [`Response::History`], with paths relative to the host's history directory.
     ListHistory { host: HostName },
     /// Returns [`Response::Attached`], and then a recording or a file of a snapshot.
     ReadHistory { host: HostName, path: String },
-}
-
-impl StorageRequest {
-    /// Whether the request changes a file.
-    #[must_use]
-    pub fn is_write(&self) -> bool {
-        matches!(
-            self,
-            Self::Volume { request: VolumeRequest::Resize { .. }, .. }
-                | Self::ReplaceVolume { .. }
-                | Self::RemoveSetAside { .. }
-        )
-    }
 }
 
 /// The snapshots and recordings of one workload, in any order.

@@ -11,7 +11,7 @@ pub struct VolumeUsage {
     pub capacity: u64,
     /// The part of the capacity that files take.
     pub used: u64,
-    /// What the image takes on the host.
+    /// What the volume file takes on the host.
     pub on_disk: u64,
 }
 
@@ -38,7 +38,8 @@ pub struct VolumeEntry {
     pub target: Option<String>,
 }
 
-/// A request about one volume.
+/// A request for the files of one volume. A daemon routes it to the workload that runs with the volume, or else to the
+/// host with its best copy. `path` is relative to the volume's root.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
@@ -46,25 +47,27 @@ pub enum VolumeRequest {
     Usage,
     /// Lists a path in the volume: the next part of the entries, after the name `after`.
     List { path: String, after: Option<String> },
-    /// Sets the capacity in bytes, and returns once the primary has written it.
+    /// Sets the capacity in bytes, and returns once that is written.
     Resize { capacity: u64 },
+    /// Returns [`crate::Response::Attached`], and then copies the volume file as of one instant, in
+    /// [`crate::Response::Frame`]s.
+    Read,
+    /// Returns [`crate::Response::Attached`], and then a tar archive of `path` as of one instant. If that is no
+    /// directory, its entry gets the name `file_name`. A replica does not serve this.
+    Export { path: String, file_name: Option<String> },
+    /// Returns [`crate::Response::Attached`], receives a volume file, and returns [`crate::Response::Ok`] once that has
+    /// replaced the content. No workload may run with the volume.
+    Replace,
+    /// Like `Replace`, with a tar archive of the files. Without a `capacity` in bytes, a volume with a size keeps it.
+    Import { capacity: Option<u64> },
 }
 
-/// A request for a volume that no workload has.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum DetachedRequest {
-    /// Reads or resizes the volume, as a replica does.
-    Volume(VolumeRequest),
-    /// Returns [`crate::Response::Attached`], and then the volume's image.
-    Read,
-    /// Returns [`crate::Response::Attached`], receives an image, and returns [`crate::Response::Ok`] once it has
-    /// replaced the old one.
-    Replace,
-    /// Like `Read`, with a tar archive of the files in place of the image.
-    Export,
-    /// Like `Replace`, with a tar archive of the files in place of the image.
-    Import,
+impl VolumeRequest {
+    /// Whether the request changes the volume.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(self, Self::Resize { .. } | Self::Replace | Self::Import { .. })
+    }
 }
 
 /// The settings of a new volume.

@@ -102,7 +102,7 @@ impl RequestHandler {
             ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.report_status())))),
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
-            ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request).map(Some),
+            ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request, connection),
             ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
             ReplicaRequest::UpgradeRunner { runner, is_checked } => {
                 return self.upgrade_runner(runner.as_deref(), is_checked).map(Some);
@@ -414,10 +414,18 @@ impl RequestHandler {
 
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {
         self.require_running(verb)?;
+        let backup = request.address.clone();
+        let for_snapshot = request.snapshot_secret.is_some();
+        self.reserve_join(verb, JoinProgress { backup, for_snapshot, ..JoinProgress::default() })?;
+        self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
+    }
+
+    /// Shows `join` in the status, even before the response is sent. Fails with `WrongState` during another copy.
+    fn reserve_join(&self, verb: &str, join: JoinProgress) -> Result<(), Error> {
         let mut status = self.status.lock();
         // A new backup preempts a snapshot, whose receiver may be slow or hung.
         let started = Instant::now();
-        while request.snapshot_secret.is_none()
+        while !join.for_snapshot
             && status.join.as_ref().is_some_and(|join| join.for_snapshot)
             && started.elapsed() < PREEMPT_TIMEOUT
         {
@@ -430,14 +438,10 @@ impl RequestHandler {
             drop(status);
             return Err(self.error(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
         }
-        // Set here, so that the status shows the join as soon as the response is sent.
-        let backup = request.address.clone();
-        let for_snapshot = request.snapshot_secret.is_some();
-        status.join = Some(JoinProgress { backup, for_snapshot, ..JoinProgress::default() });
+        status.join = Some(join);
         status.join_error = None;
         self.join.cancelled.store(false, Ordering::Release);
-        drop(status);
-        self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
+        Ok(())
     }
 
     fn run_without_backup(&self) -> Result<(), Error> {

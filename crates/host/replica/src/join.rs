@@ -10,4 +10,4 @@ pub(crate) mod pairing;
 pub(crate) mod progress;
 pub(crate) mod receiver;
 pub(crate) mod sender;
-mod throttle;
+pub(crate) mod throttle;

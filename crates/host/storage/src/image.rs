@@ -157,27 +157,12 @@ impl DiskImage {
             }
             opened => opened.map_err(open_error)?,
         };
-        let length = |file: &File| {
-            let end = rustix::fs::seek(file, SeekFrom::End(0))?;
-            rustix::fs::seek(file, SeekFrom::Start(0))?;
-            Ok::<u64, io::Error>(end)
-        };
-        let bytes = length(&file).map_err(open_error)?;
-        let mut image = Self {
-            file,
-            path: path.into(),
-            bytes: bytes.into(),
-            shared: !exclusive,
-            read_only,
-            block_size: None,
-            dirty_map: Mutex::default(),
-            format: DiskFormat::Raw,
-            flush_counter: Mutex::default(),
-        };
+        let mut image = Self { shared: !exclusive, ..Self::from_file(file, path, read_only).map_err(open_error)? };
         if write_through {
             image.block_size = Some(image.probe_block_size()?);
         }
         image.reject_non_raw_formats()?;
+        let bytes = image.bytes();
         if bytes == 0 || !bytes.is_multiple_of(SECTOR_BYTES) {
             return Err(DiskError::Size { path: path.into(), bytes });
         }
@@ -193,6 +178,23 @@ impl DiskImage {
             // Ignore other errors: the file system may not support locks.
             _ => Ok(image),
         }
+    }
+
+    /// Wraps the open `file` without a lock, and without a check of its content.
+    pub(crate) fn from_file(file: File, path: &Path, read_only: bool) -> io::Result<Self> {
+        let bytes = rustix::fs::seek(&file, SeekFrom::End(0))?;
+        rustix::fs::seek(&file, SeekFrom::Start(0))?;
+        Ok(Self {
+            file,
+            path: path.into(),
+            bytes: bytes.into(),
+            shared: false,
+            read_only,
+            block_size: None,
+            dirty_map: Mutex::default(),
+            format: DiskFormat::Raw,
+            flush_counter: Mutex::default(),
+        })
     }
 
     /// Declares what the image contains. The default is [`DiskFormat::Raw`].

@@ -66,6 +66,13 @@ pub enum VerifyError {
 }
 
 impl Verifier {
+    /// Returns the replicated disk in `slot`, once the replica serves it.
+    #[must_use]
+    pub fn disk(&self, slot: SlotId) -> Option<WriteTracker> {
+        let state = self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.disks.iter().find(|disk| disk.slot() == slot).cloned()
+    }
+
     fn lock(&self) -> MutexGuard<'_, VerifierState> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

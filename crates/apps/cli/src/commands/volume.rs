@@ -13,24 +13,24 @@ use clap::{Args, Subcommand};
 use objects::{CreateArgs, ListArgs, PruneArgs, RemoveArgs};
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, Connection, DaemonClient, DetachedRequest, DiskReport, Error, ErrorCode, ReplicaRequest, Response, Role,
-    StorageRequest, VolumeEntry, VolumeRequest, VolumeUsage, WorkloadClient,
+    ByteSize, ChunkReader, ChunkWriter, Connection, DaemonClient, DiskReport, Error, ErrorCode, ReplicaRequest,
+    Response, Role, VolumeEntry, VolumeRequest, WorkloadClient,
 };
 use pollux_io::outfile::{self, Content};
 use pollux_replica::ErrorExt;
 use pollux_replica::control::termination::Cancellation;
-use pollux_replica::history::restore::cluster::{receive_download, temporary_directory};
-use pollux_replica::history::snapshot;
+use pollux_replica::history::restore::cluster::temporary_directory;
+use pollux_storage::resync::session;
 use pollux_storage::volume::{self, Capacity, Volume, VolumeError};
 use serde_json::json;
 use std::ffi::OsStr;
-use std::io::{self, BufReader, BufWriter, IsTerminal};
+use std::io::{self, BufReader, BufWriter, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use target::Target;
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Create a volume or an image file, or replace a stopped workload's volume with a new one
+    /// Create a volume or a volume file, or replace a stopped workload's volume with a new one
     Create {
         #[command(flatten)]
         target: NewVolume,
@@ -58,7 +58,7 @@ pub enum VolumeCommand {
         #[arg(short, long, value_name = "TEMPLATE")]
         format: Option<String>,
     },
-    /// Delete volumes or images that no workload uses, or the disks that a host has set aside
+    /// Delete volumes or volume files that no workload uses, or the disks that a host has set aside
     #[command(alias = "remove")]
     Rm(RemoveArgs),
     /// Delete the anonymous volumes that no workload uses
@@ -93,7 +93,7 @@ pub enum VolumeCommand {
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Create a volume or an image from a tar archive, or replace the files of a volume that is not in use
+    /// Create a volume or a volume file from a tar archive, or replace the files of a volume that is not in use
     Import {
         #[command(flatten)]
         target: NewVolume,
@@ -109,9 +109,9 @@ pub enum VolumeCommand {
 
 #[derive(Args, Debug)]
 pub struct NewVolume {
-    /// The volume's name, ./FILE for a new image file, or @WORKLOAD:/MOUNT_POINT
+    /// The volume's name, ./FILE for a new volume file, or @WORKLOAD:/MOUNT_POINT
     #[arg(value_name = "VOLUME")]
-    image: PathBuf,
+    name: PathBuf,
     /// The capacity; a volume takes only the space of its data [default: it grows as needed]
     #[arg(long)]
     size: Option<ByteSize>,
@@ -120,48 +120,76 @@ pub struct NewVolume {
     yes: bool,
 }
 
-/// Creates an image.
-type BuildImage<'a> = &'a dyn Fn(&Path, Capacity) -> Result<()>;
+/// Creates a volume file.
+type BuildFile<'a> = &'a dyn Fn(&Path, Capacity) -> Result<()>;
 
-/// Creates an image that is empty, or has the files of the directory `from`.
-fn create_image(image: &Path, capacity: Capacity, from: Option<&Path>) -> Result<()> {
-    let bytes = match capacity {
-        Capacity::Fixed(bytes) => bytes,
-        Capacity::AtLeast(bytes) => bytes.max(from.map_or(0, crate::host_files::volume_bytes).saturating_mul(2)),
-    };
-    Ok(volume::create(image, bytes, from)?)
+/// Where the files of a new or replaced volume come from.
+#[derive(Clone, Copy)]
+enum NewContent<'a> {
+    Empty,
+    Directory(&'a Path),
+    /// A tar archive, or `-` for the standard input.
+    Archive(&'a Path),
+}
+
+impl NewContent<'_> {
+    fn create_file(self, file: &Path, capacity: Capacity) -> Result<()> {
+        let directory = match self {
+            Self::Empty => None,
+            Self::Directory(directory) => Some(directory),
+            Self::Archive(archive) => {
+                let mut reader = open_archive(archive)?;
+                let name = if archive == Path::new("-") { Path::new("standard input") } else { archive };
+                volume::import(file, capacity, &mut reader, name)?;
+                // Padding follows the archive's end, and its writer must not fail with a closed pipe.
+                return Ok(io::copy(&mut reader, &mut io::sink()).map(drop)?);
+            }
+        };
+        let bytes = match capacity {
+            Capacity::Fixed(bytes) => bytes,
+            Capacity::AtLeast(bytes) => {
+                bytes.max(directory.map_or(0, crate::host_files::volume_bytes).saturating_mul(2))
+            }
+        };
+        Ok(volume::create(file, bytes, directory)?)
+    }
+}
+
+fn open_archive(archive: &Path) -> Result<Box<dyn Read>> {
+    if archive == Path::new("-") {
+        return Ok(Box::new(io::stdin().lock()));
+    }
+    let file = std::fs::File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
+    Ok(Box::new(BufReader::new(file)))
+}
+
+fn capacity_for(size: Option<u64>) -> Capacity {
+    size.map_or(Capacity::AtLeast(pollux_api::spec::Volume::INITIAL_CAPACITY), Capacity::Fixed)
 }
 
 impl NewVolume {
-    fn capacity(&self) -> Capacity {
-        match self.size {
-            Some(size) => Capacity::Fixed(size.0),
-            None => Capacity::AtLeast(pollux_api::spec::Volume::INITIAL_CAPACITY),
-        }
-    }
-
-    /// Without `build`, a volume of the cluster that exists keeps its files.
-    fn create(&self, settings: &CreateArgs, build: Option<BuildImage<'_>>, global: &GlobalArgs) -> Result<()> {
-        let Self { image, size, .. } = self;
-        let text = &*image.to_string_lossy();
+    /// With [`NewContent::Empty`], a volume of the cluster that exists keeps its files.
+    fn create(&self, settings: &CreateArgs, content: NewContent<'_>, global: &GlobalArgs) -> Result<()> {
+        let text = &*self.name.to_string_lossy();
         let (target, path) = Target::parse(text);
-        let create_empty = |image: &Path, capacity| create_image(image, capacity, None);
-        if let Target::File(_) = target {
+        if let Target::File(file) = target {
             ensure!(path.is_none(), invalid_argument("the path lies inside the volume", "name the file itself"));
-            ensure!(*settings == CreateArgs::default(), invalid_argument("an image has no labels", "leave them out"));
+            ensure!(*settings == CreateArgs::default(), invalid_argument("a file has no labels", "leave them out"));
             let message = format!("cannot create {text}: the file exists");
-            ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
-            build.unwrap_or(&create_empty)(image, self.capacity())?;
+            ensure!(!file.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
+            content.create_file(&self.name, capacity_for(self.size.map(|size| size.0)))?;
             return global.print_message(format_args!("created {text}"));
         }
         let (Target::Volume(name), None) = (target, path) else {
-            let source = Source::parse(text, global)?;
-            self.replace(&source, build.unwrap_or(&create_empty), false)?;
+            self.replace(text, content, false, global)?;
             return global.print_message(format_args!("replaced {text}"));
         };
-        let is_new = objects::create(name, *size, settings, build.is_some(), global)?;
-        let Some(build) = build else { return global.print_message(name) };
-        let result = self.replace(&Source::parse(text, global)?, build, is_new);
+        let has_files = !matches!(content, NewContent::Empty);
+        let is_new = objects::create(name, self.size, settings, has_files, global)?;
+        if !has_files {
+            return global.print_message(name);
+        }
+        let result = self.replace(text, content, is_new, global);
         if result.is_err() && is_new {
             // The volume is empty, and the first error is the one to report.
             let _ = global.daemon()?.remove_volume(name, false);
@@ -170,67 +198,81 @@ impl NewVolume {
         if is_new { global.print_message(text) } else { global.print_message(format_args!("replaced {text}")) }
     }
 
-    fn replace(&self, source: &Source<'_>, build: BuildImage<'_>, is_new: bool) -> Result<()> {
-        let text = source.text;
+    fn replace(&self, text: &str, content: NewContent<'_>, is_new: bool, global: &GlobalArgs) -> Result<()> {
+        let source = Source::parse(text, global)?;
         source.require_root()?;
-        let Location::Remote(volume @ (RemoteVolume::Stopped { .. } | RemoteVolume::Detached { .. })) =
-            &source.location
-        else {
+        let Location::Remote(RemoteVolume::Named { daemon, name }) = &source.location else {
             let error = Error::new(ErrorCode::WrongState, format!("cannot replace {text}: the workload runs"));
             return Err(error.hint("stop it first, or add files with `pollux cp`").into());
         };
-        let keeps_size = self.size.is_none() && volume.has_size()?;
-        let capacity = if keeps_size { Capacity::Fixed(volume.usage()?.capacity) } else { self.capacity() };
+        let size = self.size.map(|size| size.0);
+        let request = match content {
+            NewContent::Archive(_) => VolumeRequest::Import { capacity: size },
+            NewContent::Empty | NewContent::Directory(_) => VolumeRequest::Replace,
+        };
+        // The daemon refuses a volume that is in use before the user is asked.
+        let (_, connection) = daemon.open_volume(name, &request)?;
         if !self.yes && !is_new {
             output::confirm(&format!("replace {text}"), "its files would be deleted")?;
         }
-        let mut connection = volume.open(DetachedRequest::Replace)?.1;
-        let file = {
-            let temporary = temporary_directory(&std::env::temp_dir())?;
-            let image = temporary.path().join("volume.img");
-            build(&image, capacity)?;
-            std::fs::File::open(image)?
+        let NewContent::Archive(archive) = content else {
+            return upload_file(connection, kept_capacity(daemon, name, size)?, &|file, capacity| {
+                content.create_file(file, capacity)
+            });
         };
-        match pollux_api::send_file(&file, connection.stream(), || Ok(())) {
-            // A daemon that stops reading has sent the reason.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            result => result?,
-        }
-        connection.receive()?;
-        Ok(())
+        let mut reader = open_archive(archive)?;
+        let mut chunks = ChunkWriter::new(connection.stream());
+        let sent = io::copy(&mut reader, &mut chunks).and_then(|_| chunks.finish());
+        finish_upload(connection, sent)
     }
 }
 
-/// Gives the cluster's empty volume `name` the image that `build` creates. After a failure, it is still empty.
-pub fn fill(name: &str, build: BuildImage<'_>, global: &GlobalArgs) -> Result<()> {
-    NewVolume { image: name.into(), size: None, yes: false }.replace(
-        &Source::named(name, name, "", global)?,
-        build,
-        true,
-    )
+/// Returns the capacity for the new content of the volume `name`. Without a `size` in bytes, one with a size keeps it.
+fn kept_capacity(daemon: &DaemonClient, name: &str, size: Option<u64>) -> Result<Capacity> {
+    if size.is_some() {
+        return Ok(capacity_for(size));
+    }
+    let info = daemon.volume(name)?;
+    Ok(capacity_for(info.size.map(|size| info.usage.map_or(size.0, |usage| usage.capacity))))
 }
 
-fn import(image: &Path, capacity: Capacity, archive: &Path) -> Result<()> {
-    if archive == Path::new("-") {
-        volume::import(image, capacity, io::stdin().lock(), Path::new("standard input"))?;
-        // Padding follows the archive's end, and its writer must not fail with a closed pipe.
-        return Ok(io::copy(&mut io::stdin(), &mut io::sink()).map(drop)?);
+/// Sends the volume file that `build` creates in a session of [`VolumeRequest::Replace`].
+fn upload_file(connection: Connection, capacity: Capacity, build: BuildFile<'_>) -> Result<()> {
+    let file = {
+        let temporary = temporary_directory(&std::env::temp_dir())?;
+        let path = temporary.path().join("volume.img");
+        build(&path, capacity)?;
+        std::fs::File::open(path)?
+    };
+    let sent = pollux_api::send_file(&file, connection.stream(), || Ok(()));
+    finish_upload(connection, sent)
+}
+
+fn finish_upload(mut connection: Connection, sent: io::Result<()>) -> Result<()> {
+    match sent {
+        // A daemon that stops reading has sent the reason.
+        Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {}
+        result => result?,
     }
-    let file = std::fs::File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
-    Ok(volume::import(image, capacity, BufReader::new(file), archive)?)
+    connection.receive()?;
+    Ok(())
+}
+
+/// Gives the cluster's empty volume `name` the file that `build` creates. After a failure, it is still empty.
+pub fn fill(name: &str, build: BuildFile<'_>, global: &GlobalArgs) -> Result<()> {
+    let daemon = global.daemon()?.with_timeout(None);
+    let capacity = kept_capacity(&daemon, name, None)?;
+    upload_file(daemon.open_volume(name, &VolumeRequest::Replace)?.1, capacity, build)
 }
 
 pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
     match command {
         VolumeCommand::Verify { name } => return verify(name, global),
-        VolumeCommand::Create { target, from: None, settings } => target.create(settings, None, global),
-        VolumeCommand::Create { target, from: Some(from), settings } => {
-            let build = |image: &Path, capacity| create_image(image, capacity, Some(from));
-            target.create(settings, Some(&build), global)
+        VolumeCommand::Create { target, from, settings } => {
+            target.create(settings, from.as_deref().map_or(NewContent::Empty, NewContent::Directory), global)
         }
         VolumeCommand::Import { target, archive } => {
-            let build = |image: &Path, capacity| import(image, capacity, archive);
-            target.create(&CreateArgs::default(), Some(&build), global)
+            target.create(&CreateArgs::default(), NewContent::Archive(archive), global)
         }
         VolumeCommand::Rm(args) => return objects::remove(args, global),
         VolumeCommand::Inspect { names, format } => objects::inspect(names, format.as_deref(), global),
@@ -253,7 +295,7 @@ pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
 fn check_destination(to: &Path, global: &GlobalArgs) -> Result<()> {
     super::copy::refuse_symlink(to)?;
     let to = to.canonicalize().or_else(|_| std::path::absolute(to))?;
-    // An image must stay readable while the daemon is down.
+    // A volume file must stay readable while the daemon is down.
     let volumes = global.daemon().ok().and_then(|daemon| daemon.volumes(false).ok()).unwrap_or_default();
     let is_followed = |path: &String| to.starts_with(Path::new(path).canonicalize().unwrap_or_else(|_| path.into()));
     if let Some(volume) = volumes.iter().find(|volume| volume.host_path.as_ref().is_some_and(is_followed)) {
@@ -265,25 +307,16 @@ fn check_destination(to: &Path, global: &GlobalArgs) -> Result<()> {
 }
 
 enum Location {
-    Image(PathBuf),
+    File(PathBuf),
     Remote(RemoteVolume),
 }
 
-/// A volume that a replica or a daemon serves.
+/// A volume that a daemon or a replica serves.
 enum RemoteVolume {
-    Running {
-        client: WorkloadClient,
-        slot: u8,
-    },
-    /// The daemon that has the workload's newest copy serves it.
-    Stopped {
-        client: WorkloadClient,
-        slot: u8,
-    },
-    Detached {
-        daemon: DaemonClient,
-        name: String,
-    },
+    /// A volume of the cluster. The daemon routes each request.
+    Named { daemon: DaemonClient, name: String },
+    /// A volume of a workload that runs in the foreground, or whose daemon is down.
+    InReplica { client: WorkloadClient, slot: u8 },
 }
 
 /// Returns the workload's machine, and whether it has a primary.
@@ -295,74 +328,46 @@ fn find_machine(client: &WorkloadClient) -> Result<(Machine, bool), Error> {
 }
 
 impl RemoteVolume {
-    fn of_workload(client: WorkloadClient, slot: u8, is_running: bool) -> Self {
-        if is_running { Self::Running { client, slot } } else { Self::Stopped { client, slot } }
-    }
-
-    /// Starts a session with the daemon that has the volume.
-    fn open(&self, request: DetachedRequest) -> Result<(Response, Connection), Error> {
-        match self {
-            Self::Detached { daemon, name } => daemon.open_volume(name, &request),
-            Self::Running { client, slot } | Self::Stopped { client, slot } => {
-                let slot = *slot;
-                let request = match request {
-                    DetachedRequest::Volume(request) => StorageRequest::Volume { slot, request },
-                    DetachedRequest::Read if matches!(self, Self::Running { .. }) => {
-                        StorageRequest::SnapshotVolume { slot }
-                    }
-                    DetachedRequest::Read => StorageRequest::ReadVolume { slot },
-                    DetachedRequest::Replace => StorageRequest::ReplaceVolume { slot },
-                    DetachedRequest::Export | DetachedRequest::Import => {
-                        unreachable!("the command converts between archives and images itself")
-                    }
-                };
-                client.daemon()?.storage(&client.name, &request)
-            }
-        }
-    }
-
     fn call(&self, request: VolumeRequest) -> Result<Response, Error> {
         match self {
-            Self::Running { client, slot } => client.call(ReplicaRequest::Volume { slot: *slot, request }),
-            _ => Ok(self.open(DetachedRequest::Volume(request))?.0),
+            Self::Named { daemon, name } => Ok(daemon.open_volume(name, &request)?.0),
+            Self::InReplica { client, slot } => client.call(ReplicaRequest::Volume { slot: *slot, request }),
         }
     }
 
-    fn has_size(&self) -> Result<bool, Error> {
-        match self {
-            Self::Detached { daemon, name } => Ok(daemon.volume(name)?.size.is_some()),
-            Self::Running { client, slot } | Self::Stopped { client, slot } => {
-                let (machine, _) = find_machine(client)?;
-                Ok(machine.volumes().get(usize::from(*slot)).is_some_and(|volume| volume.size.is_some()))
-            }
+    /// Returns the workload that runs with the volume, and its slot there.
+    fn running_user(&self, global: &GlobalArgs) -> Result<Option<(WorkloadClient, u8)>> {
+        let (daemon, name) = match self {
+            Self::Named { daemon, name } => (daemon, name),
+            Self::InReplica { client, slot } => return Ok(Some((client.clone(), *slot))),
+        };
+        let Some(workload) = daemon.volume(name)?.workload else { return Ok(None) };
+        let client = global.workload(&workload)?;
+        let (machine, is_running) = find_machine(&client)?;
+        if !is_running {
+            return Ok(None);
         }
+        let mut slots = (0..=u8::MAX).zip(machine.volumes());
+        Ok(slots.find(|(_, volume)| volume.name.as_ref() == Some(name)).map(|(slot, _)| (client, slot)))
     }
 
-    fn usage(&self) -> Result<VolumeUsage, Error> {
-        match self.call(VolumeRequest::Usage)? {
-            Response::Volume(usage) => Ok(usage),
-            other => Err(other.into_unexpected_error()),
-        }
-    }
-
-    /// Calls `read` with a copy of the image as of one instant, which lies below `directory` until then.
+    /// Calls `read` with a copy of the volume as of one instant, which lies below `directory` until then.
     fn with_copy<T>(
         &self,
         directory: &Path,
-        (global, cancel): (&GlobalArgs, &Cancellation),
+        cancel: &Cancellation,
         read: impl FnOnce(&Path) -> Result<T, VolumeError>,
     ) -> Result<T> {
         let temporary = temporary_directory(directory)?;
-        let mut image = temporary.path().join("volume.img");
-        if let Self::Running { client, slot } = self
-            && global.require_local().is_ok()
-        {
-            snapshot::copy_disks(client, temporary.path(), &global.snapshot_options(Some(&client.name))?, cancel)?;
-            image.set_file_name(snapshot::disk_name(*slot));
-        } else {
-            receive_download(self.open(DetachedRequest::Read)?.1, &image, &|| cancel.check())?;
-        }
-        read(&image).map_err(|error| match error {
+        let file = temporary.path().join("volume.img");
+        let request = VolumeRequest::Read;
+        let (_, mut connection) = match self {
+            Self::Named { daemon, name } => daemon.open_volume(name, &request)?,
+            Self::InReplica { client, slot } => client.open(ReplicaRequest::Volume { slot: *slot, request })?,
+        };
+        let stream = connection.stream().try_clone()?;
+        session::receive(&file, None, || receive_unless_cancelled(&mut connection, cancel), &stream)?;
+        read(&file).map_err(|error| match error {
             VolumeError::Damaged { cause, .. } => {
                 let error = Error::new(ErrorCode::DiskError, format!("cannot read the volume: {cause}"));
                 error.hint("`pollux volume cp --damaged` copies what is left").into()
@@ -370,6 +375,25 @@ impl RemoteVolume {
             error => error.into(),
         })
     }
+}
+
+fn receive_unless_cancelled(connection: &mut Connection, cancel: &Cancellation) -> Result<(Response, Vec<u8>), Error> {
+    cancel.check().map_err(|error| Error::from_chain(error.as_ref()))?;
+    connection.receive()
+}
+
+/// Calls `write` with the file `output`, which exists only if that succeeds, or else with the standard output.
+fn write_archive(output: Option<&Path>, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<()> {
+    let write_all = |to: &mut dyn Write| {
+        let mut writer = BufWriter::new(to);
+        write(&mut writer)?;
+        writer.flush()
+    };
+    match output {
+        Some(output) => outfile::replace(output, Content::Archive, |mut file| write_all(&mut file))?,
+        None => write_all(&mut io::stdout().lock())?,
+    }
+    Ok(())
 }
 
 /// A `VOLUME[:/PATH]` argument.
@@ -385,7 +409,7 @@ impl<'a> Source<'a> {
         let (target, path) = Target::parse(text);
         let inside = path.unwrap_or_default();
         match target {
-            Target::File(file) => Ok(Self { text, location: Location::Image(file.into()), path: inside.into() }),
+            Target::File(file) => Ok(Self { text, location: Location::File(file.into()), path: inside.into() }),
             Target::Workload(name) => Self::in_workload(text, name, path, global),
             Target::Volume(name) => Self::named(text, name, inside, global),
         }
@@ -394,7 +418,7 @@ impl<'a> Source<'a> {
     /// Finds the volume that the workload `name` has at `path`, or its only one.
     fn in_workload(text: &'a str, name: &str, path: Option<&str>, global: &GlobalArgs) -> Result<Self> {
         let client = global.workload(name)?.with_timeout(None);
-        let (machine, is_running) = find_machine(&client)?;
+        let (machine, _) = find_machine(&client)?;
         let refusal =
             Error::new(ErrorCode::Unsupported, format!("cannot use a volume of {name}: it is a VM, which has disks"));
         ensure!(matches!(machine, Machine::Native(_)), refusal.hint("use `pollux cp` or `pollux snapshot create`"));
@@ -419,22 +443,18 @@ impl<'a> Source<'a> {
             let hint = choices.map_or("the workload has no volume".into(), |choices| format!("name {choices}"));
             Error::new(ErrorCode::NotFound, format!("cannot find a volume at {text}")).hint(hint)
         })?;
-        Ok(Self { text, location: Location::Remote(RemoteVolume::of_workload(client, slot, is_running)), path })
+        let volume = match (client.daemon(), &machine.volumes()[usize::from(slot)].name) {
+            (Ok(daemon), Some(name)) => RemoteVolume::Named { daemon: daemon.clone(), name: name.clone() },
+            _ => RemoteVolume::InReplica { client, slot },
+        };
+        Ok(Self { text, location: Location::Remote(volume), path })
     }
 
     /// Finds the cluster's volume `name`.
     fn named(text: &'a str, name: &str, path: &str, global: &GlobalArgs) -> Result<Self> {
         let daemon = global.daemon()?.with_timeout(None);
-        let mut volume = RemoteVolume::Detached { daemon: daemon.clone(), name: name.into() };
-        let info = daemon.volume(name).map_err(|error| target::explain_missing(error, name, global))?;
-        if let Some(workload) = info.workload {
-            let client = global.workload(&workload)?.with_timeout(None);
-            let (machine, is_running) = find_machine(&client)?;
-            let mut slots = (0..=u8::MAX).zip(machine.volumes());
-            if let Some((slot, _)) = slots.find(|(_, volume)| volume.name.as_deref() == Some(name)) {
-                volume = RemoteVolume::of_workload(client, slot, is_running);
-            }
-        }
+        daemon.volume(name).map_err(|error| target::explain_missing(error, name, global))?;
+        let volume = RemoteVolume::Named { daemon, name: name.into() };
         Ok(Self { text, location: Location::Remote(volume), path: path.into() })
     }
 
@@ -450,12 +470,12 @@ impl<'a> Source<'a> {
 
     /// Returns the volume and the inode at the path. A workload's volume is first copied to a file in `directory`, which
     /// has no name once it is open.
-    fn open(&self, directory: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<(Volume, u64)> {
+    fn open(&self, directory: &Path, is_damaged: bool) -> Result<(Volume, u64)> {
         let open = if is_damaged { Volume::salvage } else { Volume::open };
         let cancel = Cancellation::on_signals()?;
         let mut volume = match &self.location {
-            Location::Image(image) => open(image)?,
-            Location::Remote(volume) => volume.with_copy(directory, (global, &cancel), open)?,
+            Location::File(file) => open(file)?,
+            Location::Remote(volume) => volume.with_copy(directory, &cancel, open)?,
         };
         volume.is_cancelled = Box::new(move || cancel.check().is_err());
         let id = volume.tree.lookup(self.path.as_bytes()).ok_or_else(|| self.not_found(&volume))?;
@@ -469,8 +489,8 @@ impl<'a> Source<'a> {
             global.print(entry, sanitize(&format!("{mode} {uid:>5} {gid:>5} {size:>12} {name}{target}")))
         };
         match &self.location {
-            Location::Image(image) => {
-                let volume = Volume::open(image)?;
+            Location::File(file) => {
+                let volume = Volume::open(file)?;
                 for entry in volume.list(&self.path, None).ok_or_else(|| self.not_found(&volume))? {
                     print(&entry)?;
                 }
@@ -495,7 +515,7 @@ impl<'a> Source<'a> {
 
     fn copy(&self, to: &Path, is_damaged: bool, global: &GlobalArgs) -> Result<()> {
         check_destination(to, global)?;
-        let (volume, id) = self.open(if to.is_dir() { to } else { to.parent().unwrap_or(to) }, is_damaged, global)?;
+        let (volume, id) = self.open(if to.is_dir() { to } else { to.parent().unwrap_or(to) }, is_damaged)?;
         let to = match self.file_name() {
             Some(name) if to.is_dir() => to.join(name),
             _ => to.into(),
@@ -525,12 +545,32 @@ impl<'a> Source<'a> {
         if let Some(output) = output {
             outfile::check(output, Content::Archive)?;
         }
-        let (volume, id) = self.open(output.and_then(Path::parent).unwrap_or(&std::env::temp_dir()), false, global)?;
-        let name = if volume.tree.nodes[&id].is_directory() { None } else { self.file_name() };
-        let name = name.map_or(Path::new("."), Path::new);
-        let Some(output) = output else { return Ok(volume.export(id, name, BufWriter::new(io::stdout().lock()))?) };
-        outfile::replace(output, Content::Archive, |file| volume.export(id, name, BufWriter::new(file)))?;
+        match self.open_export()? {
+            Some(mut connection) => {
+                let cancel = Cancellation::on_signals()?;
+                let mut chunks = ChunkReader::new(|| receive_unless_cancelled(&mut connection, &cancel));
+                write_archive(output, |to| io::copy(&mut chunks, to).map(drop))?;
+            }
+            None => {
+                let (volume, id) = self.open(output.and_then(Path::parent).unwrap_or(&std::env::temp_dir()), false)?;
+                let name = if volume.tree.nodes[&id].is_directory() { None } else { self.file_name() };
+                write_archive(output, |to| volume.export(id, name.map_or(Path::new("."), Path::new), to))?;
+            }
+        }
+        let Some(output) = output else { return Ok(()) };
         global.print_message(format_args!("wrote {}", output.display()))
+    }
+
+    /// Asks the daemon for the archive. Returns `None` if this command must create it from the volume file instead.
+    fn open_export(&self) -> Result<Option<Connection>> {
+        let Location::Remote(RemoteVolume::Named { daemon, name }) = &self.location else { return Ok(None) };
+        let file_name = self.file_name().map(|name| name.to_string_lossy().into_owned());
+        match daemon.open_volume(name, &VolumeRequest::Export { path: self.path.clone(), file_name }) {
+            Ok((_, connection)) => Ok(Some(connection)),
+            // The daemon first copies a volume that is in use. The destination may have the space for that.
+            Err(error) if error.code == ErrorCode::NoSpace => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn require_root(&self) -> Result<()> {
@@ -541,7 +581,7 @@ impl<'a> Source<'a> {
     fn resize(&self, size: ByteSize, global: &GlobalArgs) -> Result<()> {
         self.require_root()?;
         match &self.location {
-            Location::Image(image) => volume::resize(image, size.0)?,
+            Location::File(file) => volume::resize(file, size.0)?,
             Location::Remote(volume) => _ = volume.call(VolumeRequest::Resize { capacity: size.0 })?,
         }
         global.print_message(format_args!("resized {} to {size}", self.text))
@@ -558,12 +598,14 @@ fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
     let source = Source::parse(text, global)?;
     source.require_root()?;
     let damaged = match source.location {
-        Location::Image(image) => volume::find_damage(&image)?,
-        Location::Remote(RemoteVolume::Running { client, slot }) if client.status()?.role == Role::Primary => {
-            return compare_replicas(&client.name, Some(slot), global);
-        }
+        Location::File(file) => volume::find_damage(&file)?,
         Location::Remote(volume) => {
-            volume.with_copy(&std::env::temp_dir(), (global, &Cancellation::on_signals()?), volume::find_damage)?
+            if let Some((client, slot)) = volume.running_user(global)?
+                && client.status()?.role == Role::Primary
+            {
+                return compare_replicas(&client.name, Some(slot), global);
+            }
+            volume.with_copy(&std::env::temp_dir(), &Cancellation::on_signals()?, volume::find_damage)?
         }
     };
     let lines: Vec<_> =
@@ -611,7 +653,7 @@ mod tests {
             ("@web:/etc/app.conf", "", Some("app.conf")),
             ("@web:/", ".profile", None),
         ] {
-            let source = Source { text, location: Location::Image(PathBuf::new()), path: path.into() };
+            let source = Source { text, location: Location::File(PathBuf::new()), path: path.into() };
             assert_eq!(source.file_name(), name.map(OsStr::new), "{text} {path}");
         }
     }

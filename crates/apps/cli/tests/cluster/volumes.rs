@@ -4,7 +4,7 @@ use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{Signal, eventually, path_in};
 use crate::volumes::data::damage;
 use pollux_api::spec::MachineKind;
-use pollux_api::{ErrorCode, StorageRequest};
+use pollux_api::{ErrorCode, VolumeRequest};
 
 #[test]
 fn workload_reads_intact_data_from_a_block_that_is_damaged_on_one_replica() {
@@ -80,7 +80,8 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
     let run = |args: &str| cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
     let fail = |args: &str| cluster.run_expect_err(0, &Vec::from_iter(args.split(' ')));
     let [archive, empty] = ["data.tar", "empty.img"].map(|name| path_in(cluster.directory(), name));
-    let replace = || cluster.client(0).daemon().storage("vm", &StorageRequest::ReplaceVolume { slot: 0 });
+    let name = run("volume ls -q");
+    let replace = || cluster.client(0).daemon().open_volume(name.trim(), &VolumeRequest::Replace);
     run("switchover vm");
     service.check();
     assert_eq!([fail("volume create -y @vm:/data").code, replace().unwrap_err().code], [ErrorCode::WrongState; 2]);

@@ -4,16 +4,15 @@
 
 use crate::host::config::HostDir;
 use crate::host::remote;
-use pollux_api::{CHUNK_BYTES, DetachedRequest, Error, ErrorCode, Request, Response, receive_file, send_file, wire};
+use pollux_api::{CHUNK_BYTES, Error, ErrorCode, Request, Response, send_file, wire};
 use pollux_cluster::{DiskFormat, Host, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
 use pollux_storage::commit;
-use pollux_storage::volume::{self, BadBlock, OldCopy, Volume, VolumeError};
-use pollux_trust::Stream;
+use pollux_storage::resync::session;
+use pollux_storage::volume::{self, BadBlock, Volume, VolumeError};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::ops::ControlFlow;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -77,8 +76,6 @@ pub(crate) struct Fetch {
     pub(crate) dir: HostDir,
     pub(crate) volume: VolumeRecord,
     pub(crate) sources: Vec<Host>,
-    /// This host's old or damaged copy.
-    pub(crate) old_copy: Option<File>,
     pub(crate) accepts_damage: bool,
 }
 
@@ -109,15 +106,16 @@ impl Fetch {
     }
 
     fn copy_first(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<Vec<BadBlock>> {
-        self.download(source, path, is_cancelled)?.sync_all()?;
+        self.download(source, path, is_cancelled)?;
         let bad_blocks = find_bad_blocks(path, &self.volume, None, is_cancelled).map_err(io::Error::other)?;
         if self.volume.format == DiskFormat::Raw {
             commit::set_flushes(path, self.volume.content.version.commit.unwrap_or(0))?;
             return Ok(bad_blocks);
         }
-        match &self.old_copy {
-            Some(donor) => volume::repair_blocks(path, bad_blocks, donor).map_err(io::Error::other),
-            None => Ok(bad_blocks),
+        match File::open(self.dir.volume_file(&self.volume.key())) {
+            Ok(donor) => volume::repair_blocks(path, bad_blocks, &donor).map_err(io::Error::other),
+            // This host has no old copy that could supply a block.
+            Err(_) => Ok(bad_blocks),
         }
     }
 
@@ -129,45 +127,27 @@ impl Fetch {
         is_cancelled: &AtomicBool,
     ) -> io::Result<Vec<BadBlock>> {
         let donor_path = path.with_file_name("donor");
-        let donor = self.download(source, &donor_path, is_cancelled)?;
+        self.download(source, &donor_path, is_cancelled)?;
+        let donor = File::open(&donor_path)?;
         fs::remove_file(donor_path)?;
         volume::repair_blocks(path, bad_blocks, &donor).map_err(io::Error::other)
     }
 
-    fn download(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<File> {
-        let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        if let Some(old) = &self.old_copy {
-            let Err(error) = self.download_changes(source, old, &file, is_cancelled) else { return Ok(file) };
-            check_cancelled(is_cancelled)?;
-            // A copy that this host cannot read must not prevent its own replacement.
-            tracing::info!(volume = self.volume.name, %error, "cannot fetch only the changes");
-            file.set_len(0)?;
-        }
-        let request = Request::Volume { name: self.volume.name.clone(), request: DetachedRequest::Read };
-        let mut reader = self.open_session(source, &request)?;
-        let next = || {
-            check_cancelled(is_cancelled).map_err(|error| Error::from_chain(&error))?;
-            wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))
+    /// Receives only what differs from this host's old copy, if it has one.
+    fn download(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<()> {
+        let request = Request::VolumeContent { name: self.volume.name.clone() };
+        let old = self.dir.volume_file(&self.volume.key());
+        let stream = remote::send(&self.dir, &source.address, &request)?;
+        let mut reader = BufReader::new(&stream);
+        let mut next = || {
+            let message = check_cancelled(is_cancelled).and_then(|()| wire::receive(&mut reader));
+            message.map_err(|error| Error::from_chain(&error))
         };
-        receive_file(&file, next).map_err(io::Error::other)?;
-        Ok(file)
-    }
-
-    fn download_changes(&self, source: &Host, old: &File, new: &File, is_cancelled: &AtomicBool) -> io::Result<()> {
-        let check = || check_cancelled(is_cancelled);
-        let old = OldCopy::read(old, check)?;
-        let request = Request::VolumeChanges { name: self.volume.name.clone(), seed: old.seed };
-        let mut reader = self.open_session(source, &request)?;
-        old.send_checksums(reader.get_ref())?;
-        old.receive(new, &mut reader, check)
-    }
-
-    fn open_session(&self, source: &Host, request: &Request) -> io::Result<BufReader<Stream>> {
-        let mut reader = BufReader::new(remote::send(&self.dir, &source.address, request)?);
-        if remote::receive(&mut reader)? != Response::Attached {
-            return Err(io::Error::other("unexpected response"));
+        match next().map_err(io::Error::other)?.0 {
+            Response::Attached => session::receive(path, old.exists().then_some(&*old), next, &stream),
+            Response::Error(error) => Err(io::Error::other(error)),
+            other => Err(io::Error::other(other.into_unexpected_error())),
         }
-        Ok(reader)
     }
 }
 

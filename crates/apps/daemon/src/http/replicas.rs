@@ -117,7 +117,7 @@ async fn open_session(
     Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Replica(side, request))))
 }
 
-/// Read or change the files that the hosts keep for a workload: its history, and its volumes while it does not run.
+/// Read a host's part of a workload's history, or delete the disks that it has set aside.
 ///
 /// The connection becomes a session, as with a replica.
 #[utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started.")))]
@@ -129,7 +129,7 @@ async fn open_storage(
 ) -> Result<impl IntoResponse, ApiError> {
     let upgrade = require_upgrade(&mut head)?;
     let detail = match request {
-        StorageRequest::Volume { .. } | StorageRequest::ListHistory { .. } if !request.is_write() => Detail::Unchanged,
+        StorageRequest::ListHistory { .. } => Detail::Unchanged,
         _ => variant_name(&request),
     };
     Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Storage(request))))

@@ -1,17 +1,19 @@
 //! The routes for the volumes of the cluster.
 
 use super::audit::Detail;
+use super::caller::Peer;
 use super::replicas::{require_upgrade, start_session, variant_name};
 use super::routing::routes;
 use super::{ApiError, App, Reply};
 use crate::requests::forward::Destination;
+use crate::requests::volume_files::ClientLink;
 use crate::store::volumes;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::IntoResponse;
 use axum::{Extension, Json};
-use pollux_api::{DetachedRequest, VolumeInfo, VolumeRequest, VolumeSettings};
+use pollux_api::{VolumeInfo, VolumeRequest, VolumeSettings};
 use serde::Deserialize;
 
 routes! {
@@ -70,20 +72,24 @@ async fn remove_volume(
     app.run(move |handler| handler.remove_volume(&name, query.abandon)).await.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Read or change the files of a volume that no workload has.
+/// Read or change the files of a volume.
 ///
-/// The connection becomes a session, as with a replica.
-#[utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = DetachedRequest, responses((status = 101, description = "The session has started.")))]
+/// The daemon routes the request to the workload's primary, or to the host with the best copy. The connection becomes a session, as with a replica.
+#[utoipa::path(post, path = "/v1/volumes/{name}/session", tag = "volumes", request_body = VolumeRequest, responses((status = 101, description = "The session has started.")))]
 async fn open_volume(
     State(app): State<App>,
     Path(name): Path<String>,
     mut head: Parts,
-    Json(request): Json<DetachedRequest>,
+    Json(request): Json<VolumeRequest>,
 ) -> Result<impl IntoResponse, ApiError> {
     let upgrade = require_upgrade(&mut head)?;
     let detail = match request {
-        DetachedRequest::Volume(VolumeRequest::Usage | VolumeRequest::List { .. }) => Detail::Unchanged,
+        VolumeRequest::Usage | VolumeRequest::List { .. } => Detail::Unchanged,
         _ => variant_name(&request),
     };
-    Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Detached(request))))
+    let link = match head.extensions.get::<Peer>() {
+        Some(Peer::Unix(_)) => ClientLink::Local,
+        Some(Peer::Tcp(_)) | None => ClientLink::Network,
+    };
+    Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Volume(request, link))))
 }

@@ -17,7 +17,6 @@ use pollux_storage::label::{self, DiskLabel};
 use pollux_storage::scrub;
 use pollux_types::Generation;
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -265,9 +264,8 @@ impl<S: Store> Daemon<S> {
         if self.volume_work.fetch_count() as u64 >= MAX_JOINS_PER_HOST {
             return Ok(());
         }
-        let old_copy = File::open(self.dir.volume_file(key)).ok();
         let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
-        let fetch = Fetch { dir: self.dir.clone(), volume, sources, old_copy, accepts_damage };
+        let fetch = Fetch { dir: self.dir.clone(), volume, sources, accepts_damage };
         let staging = self.dir.create_staging_dir()?;
         let request = SpaceRequest {
             bytes: fetch.volume.content.allocated_bytes,

@@ -5,6 +5,7 @@ use crate::host::config::HostDir;
 use crate::host::process::run_log_name;
 use crate::host::{files, remote};
 use crate::requests::handler::{Handler, find_record, find_record_of_any_version, wrong_state};
+use crate::requests::volume_files::ClientLink;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
 use pollux_api::{
@@ -93,7 +94,7 @@ pub(crate) enum Destination {
     },
     Storage(pollux_api::StorageRequest),
     /// The name is that of a volume.
-    Detached(pollux_api::DetachedRequest),
+    Volume(VolumeRequest, ClientLink),
 }
 
 impl<S: Store> Handler<S> {
@@ -105,7 +106,7 @@ impl<S: Store> Handler<S> {
             let result = match destination {
                 Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
                 Destination::Storage(request) => handler.forward_storage(&name, request, &client),
-                Destination::Detached(request) => handler.forward_detached(&name, request, &client),
+                Destination::Volume(request, link) => handler.route_volume(&name, request, link, &client),
                 Destination::EarlierRun { back, container } => handler
                     .shared
                     .wait_fresh()
@@ -132,10 +133,21 @@ impl<S: Store> Handler<S> {
         }
     }
 
-    fn forward(&self, name: &str, side: Side, mut request: ReplicaRequest, client: &dyn Duplex) -> Result<(), Error> {
+    pub(super) fn forward(
+        &self,
+        name: &str,
+        side: Side,
+        mut request: ReplicaRequest,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
         let workload = records::name(name)?;
         if let ReplicaRequest::Volume { slot, request: VolumeRequest::Resize { capacity } } = request {
-            self.clone().prepare_resize(name, slot, capacity)?;
+            let mut handler = self.clone();
+            let record = records::get_known(&mut handler.store, &self.key, name)?;
+            // The replica reports that there is no such volume.
+            if let Some(attachment) = record.state.attached.get(usize::from(slot)) {
+                handler.prepare_resize(&record, &attachment.name, capacity)?;
+            }
         }
         if let ReplicaRequest::UpgradeRunner { runner, is_checked } = &mut request {
             let snapshot = self.shared.wait_fresh()?;

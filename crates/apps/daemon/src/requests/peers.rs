@@ -128,8 +128,8 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
             Ok(None)
         }
         Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
-        Request::Volume { name, request } => handler.serve_detached(name, request, stream).map(|()| None),
-        Request::VolumeChanges { name, seed } => handler.serve_changes(name, *seed, stream).map(|()| None),
+        Request::Volume { name, request } => handler.serve_idle(name, request, stream).map(|()| None),
+        Request::VolumeContent { name } => handler.serve_content(name, stream).map(|()| None),
         Request::GatewayConnections => Ok(Some(Response::Connections(crate::network::gateway_connections(dir)?))),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),

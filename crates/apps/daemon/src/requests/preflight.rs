@@ -2,8 +2,8 @@
 
 use crate::host::files;
 use crate::host::space::{Reservation, SPACE_HINT, SpaceRequest};
-use crate::requests::handler::{Handler, find_record};
-use crate::requests::storage::storage_error;
+use crate::requests::handler::Handler;
+use crate::requests::volume_files::storage_error;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::{sizes, volumes};
@@ -134,41 +134,35 @@ impl<S: Store> Handler<S> {
         drop(space);
     }
 
-    /// Reserves the space for a new capacity of a volume, of which this host has already stored `staged_bytes`. Fails with
+    /// Reserves the space for a new capacity of the volume `name` of `record`, of which this host has already stored `staged_bytes`. Fails with
     /// `NoSpace` if a host lacks it.
     pub(crate) fn reserve_capacity(
         &self,
+        record: &WorkloadRecord,
         name: &str,
-        slot: u8,
         capacity: u64,
         staged_bytes: u64,
     ) -> Result<Reservation, Error> {
         let snapshot = self.shared.wait_fresh()?;
-        let record = find_record(&snapshot, name)?;
         let mut added_bytes = 0;
-        // The request itself reports that there is no such volume.
-        if let Some(volume) = record.spec.machine.volumes().get(usize::from(slot)) {
-            let is_running = snapshot.view.primary_host(&record.state.name).is_some();
+        if let Some(volume) = record.spec.machine.volumes().iter().find(|volume| volume.name.as_deref() == Some(name)) {
             let mut old = record.capacity_of(volume, None);
-            let usage = volume.name.as_ref().and_then(|volume| self.attached_usage(record, volume, is_running));
-            old.stored = usage.map(|usage| usage.capacity);
+            old.stored = self.volume_usage(&snapshot, name).map(|usage| usage.capacity);
             added_bytes = volume_bytes(capacity.saturating_sub(old.promised(false)));
         }
         self.reserve_space(&snapshot.view, record, added_bytes.saturating_sub(staged_bytes), added_bytes)
     }
 
     /// Promises the space for a new capacity in bytes, which becomes the size of a volume that has one.
-    pub(crate) fn prepare_resize(&mut self, name: &str, slot: u8, capacity: u64) -> Result<(), Error> {
-        let workload = records::get_known(&mut self.store, &self.key, name)?;
-        let Some(attached) = workload.state.attached.get(usize::from(slot)) else { return Ok(()) };
+    pub(crate) fn prepare_resize(&mut self, workload: &WorkloadRecord, name: &str, capacity: u64) -> Result<(), Error> {
+        let Some(attached) = workload.attachment(name) else { return Ok(()) };
         // A capacity that the resize would refuse must not be recorded.
         volume::image_bytes(capacity).map_err(|error| storage_error(&error))?;
-        let is_running = self.shared.wait_fresh()?.view.primary_host(&workload.state.name).is_some();
-        if self.attached_usage(&workload, &attached.name, is_running).is_some_and(|usage| usage.used > capacity) {
+        if self.volume_usage(&self.shared.wait_fresh()?, name).is_some_and(|usage| usage.used > capacity) {
             return Err(storage_error(&VolumeError::Full(ByteSize(capacity))));
         }
-        let space = self.reserve_capacity(name, slot, capacity, 0)?;
-        records::modify_workload(&mut self.store, &self.key, name, |record| {
+        let space = self.reserve_capacity(workload, name, capacity, 0)?;
+        records::modify_workload(&mut self.store, &self.key, &workload.spec.name, |record| {
             record.capacities.insert(attached.id, capacity);
             Ok(())
         })?;

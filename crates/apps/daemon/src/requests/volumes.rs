@@ -1,17 +1,13 @@
 //! The requests about volumes as objects of the cluster, and the volumes that a new specification names.
 
-use crate::requests::detached::prepare_import;
-use crate::requests::forward::Destination;
 use crate::requests::handler::{Handler, wrong_state};
 use crate::requests::upload::Upload;
+use crate::requests::volume_changes::prepare_import;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, StoredWorkload, WorkloadRecord};
 use crate::store::volumes;
 use pollux_api::spec::{Disk, Machine, Volume};
-use pollux_api::{
-    ByteSize, Error, ErrorCode, ReplicaRequest, Response, Side, Spec, StorageRequest, VolumeInfo, VolumeRequest,
-    VolumeSettings, VolumeUsage,
-};
+use pollux_api::{ByteSize, Error, ErrorCode, Spec, VolumeInfo, VolumeSettings, VolumeUsage};
 use pollux_cluster::space::{bytes_to_take, volume_bytes};
 use pollux_cluster::{ClusterView, DesiredState, DiskFormat, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
@@ -90,7 +86,7 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         used: content.used_bytes,
         on_disk: content.allocated_bytes,
     });
-    if let Some(user) = user.filter(|user| slot_of(user, &volume.name).is_some()) {
+    if let Some(user) = user.filter(|user| user.attachment(&volume.name).is_some()) {
         let disk_host = view.disk_host(&user.state);
         if !view.is_final(volume) {
             hosts = view.backup_hosts(&user.state).into_iter().cloned().collect();
@@ -117,10 +113,6 @@ fn volume_info(view: &ClusterView, volume: &VolumeRecord, stored: Option<&Stored
         size: volume.size.map(ByteSize),
         usage,
     }
-}
-
-fn slot_of(workload: &WorkloadRecord, name: &str) -> Option<u8> {
-    workload.state.attached.iter().position(|attachment| attachment.name == name)?.try_into().ok()
 }
 
 impl<S: Store> Handler<S> {
@@ -150,7 +142,7 @@ impl<S: Store> Handler<S> {
             {
                 return Err(volumes::in_use(name, user.name()));
             }
-            let is_attached = old.zip(volume.name.as_ref()).is_some_and(|(old, name)| slot_of(old, name).is_some());
+            let is_attached = old.zip(volume.name.as_ref()).is_some_and(|(old, name)| old.attachment(name).is_some());
             // A host is about to write the lost record back.
             if is_attached && stored.is_none() {
                 continue;
@@ -283,29 +275,15 @@ impl<S: Store> Handler<S> {
         for batch in unknown.chunks_mut(MAX_PARALLEL_REQUESTS) {
             std::thread::scope(|scope| {
                 for info in batch {
-                    let Some(StoredWorkload::Known(user)) = users.get(&*info.name) else { continue };
                     let handler = self.clone();
-                    let is_running = view.primary_host(&user.state.name).is_some();
-                    let request = move || info.usage = handler.attached_usage(user, &info.name, is_running);
+                    let snapshot = &snapshot;
+                    let request = move || info.usage = handler.volume_usage(snapshot, &info.name);
                     // Without a thread, the usage stays unknown.
                     let _ = std::thread::Builder::new().name("usage".into()).spawn_scoped(scope, request);
                 }
             });
         }
         Ok(infos)
-    }
-
-    pub(crate) fn attached_usage(&self, user: &WorkloadRecord, name: &str, is_running: bool) -> Option<VolumeUsage> {
-        let slot = slot_of(user, name)?;
-        let request = VolumeRequest::Usage;
-        let destination = match is_running {
-            true => Destination::Replica(Side::Primary, ReplicaRequest::Volume { slot, request }),
-            false => Destination::Storage(StorageRequest::Volume { slot, request }),
-        };
-        match self.open(user.spec.name.clone(), destination) {
-            Ok((Response::Volume(usage), _)) => Some(usage),
-            _ => None,
-        }
     }
 
     /// Deletes a volume. With `abandon`, a stopped workload may have it, and gets an empty one.

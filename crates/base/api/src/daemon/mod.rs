@@ -16,7 +16,7 @@ use crate::management::{
 use crate::request::{ReplicaRequest, Response, Side, Task};
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
 use crate::units::Interval;
-use crate::volume::{DetachedRequest, VolumeInfo, VolumeSettings};
+use crate::volume::{VolumeInfo, VolumeRequest, VolumeSettings};
 use crate::{Endpoint, StorageRequest, paths};
 use http::{Body, Transport};
 use pollux_cluster::HostName;
@@ -285,8 +285,8 @@ impl DaemonClient {
         self.delete(&format!("/v1/volumes/{}?abandon={abandon}", encode(name)))
     }
 
-    /// Starts a session for a volume that no workload has, and returns the first response.
-    pub fn open_volume(&self, name: &str, request: &DetachedRequest) -> Result<(Response, Connection), Error> {
+    /// Starts a session for the files of a volume, and returns the first response.
+    pub fn open_volume(&self, name: &str, request: &VolumeRequest) -> Result<(Response, Connection), Error> {
         let target = format!("/v1/volumes/{}/session", encode(name));
         self.transport.upgrade(("POST", &target), json_body(request)?, self.timeout)
     }

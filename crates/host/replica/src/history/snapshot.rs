@@ -69,7 +69,8 @@ impl SnapshotOptions {
 /// Copies `workload` into `directory`, which must not exist, and returns the instruction count at which the snapshot
 /// was taken. A failure removes the directory.
 ///
-/// Fails if the directory cannot be created or written, or as [`copy_disks`] does.
+/// Fails if the directory cannot be created or written, with `Unsupported` if the workload has a shared disk, if the
+/// primary cannot be reached, refuses or does not connect in time, if the transfer fails, or after `cancel`.
 pub fn create(
     workload: &WorkloadClient,
     directory: &Path,
@@ -158,21 +159,6 @@ pub fn create_in_child(
     let text = String::from_utf8_lossy(&stderr);
     let cause = text.lines().rev().find_map(|line| Some(line.strip_prefix("error[")?.split_once("]: ")?.1.to_owned()));
     Err(failed(cause.unwrap_or_else(|| format!("cannot snapshot {workload}: {status}"))))
-}
-
-/// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.
-///
-/// Fails with `Unsupported` if the workload has a shared disk, if the primary cannot be reached, refuses or does not
-/// connect in time, if the transfer fails, or after `cancel`. The directory may then have incomplete images.
-pub fn copy_disks(
-    workload: &WorkloadClient,
-    directory: &Path,
-    options: &SnapshotOptions,
-    cancel: &Cancellation,
-) -> Result<()> {
-    let mut spec = spec_for_snapshot(workload.spec()?)?;
-    spec.resolve_paths(directory);
-    receive(workload, &spec, directory, options, cancel).map(drop)
 }
 
 /// Creates `directory` for this user only, and removes it again if `fill` fails.

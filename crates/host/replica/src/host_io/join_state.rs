@@ -37,12 +37,18 @@ pub(crate) struct JoinState {
     last_peer: Arc<Mutex<u16>>,
     probe: Arc<OnceLock<StoreProbe>>,
     outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
+    resync: Arc<Mutex<()>>,
 }
 
 impl JoinState {
     /// Locks the outcome of the join, which the guest's thread sets.
     pub(crate) fn outcome(&self) -> MutexGuard<'_, Option<Result<(), JoinFailure>>> {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Held during a resync, because a disk can track the writes for only one.
+    pub(crate) fn lock_resync(&self) -> MutexGuard<'_, ()> {
+        self.resync.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Chooses the ID of a new peer. IDs wrap around, so this skips those that are in use.

@@ -177,8 +177,10 @@ impl Worker {
         let receiver = CopyReceiver { is_backup: !for_snapshot, has_boot_files: *has_boot_files };
         let source =
             &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, receiver, snapshot: None };
+        let resync = self.join.lock_resync();
         let pairing_result =
             pairing::start((&greet, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
+        drop(resync);
         if let Err((cause, host_error)) = pairing_result {
             let outcome = *self.join.outcome();
             copy_handle.cancel();

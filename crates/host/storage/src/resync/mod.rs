@@ -30,6 +30,8 @@
 //!
 //! If a volume grows before the marker, the source extends the copy. After it, the target's own machine does.
 //!
+//! [`session`] copies a single volume in the same way, to a client or to another host.
+//!
 //! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
 
 pub(crate) mod blocks;
@@ -39,6 +41,7 @@ mod priority_mutex;
 #[cfg(test)]
 #[path = "../../../../../tests/prng.rs"]
 mod prng;
+pub mod session;
 mod source;
 mod target;
 #[cfg(test)]

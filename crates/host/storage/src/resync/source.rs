@@ -142,6 +142,11 @@ impl ResyncSource {
         is_compared && remaining_bytes <= CONVERGED_BYTES
     }
 
+    /// Returns whether the target has yet to respond to a frame.
+    pub(super) fn awaits_response(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingTargetStates | Phase::AwaitingAck) || self.pending_frames > 0
+    }
+
     /// Lets the guest write at full speed, because the caller will not poll for some time.
     pub fn pause(&mut self) {
         self.convergence = ConvergenceMonitor::default();
@@ -201,9 +206,7 @@ impl ResyncSource {
     /// with `TooSlow` if the guest writes faster than the copy proceeds, and with `NotConverged` if a disk's snapshot
     /// starts during the comparison.
     pub fn poll(&mut self) -> Result<SourceAction, ResyncError> {
-        let is_pending =
-            matches!(self.phase, Phase::AwaitingTargetStates | Phase::AwaitingAck) || self.pending_frames > 0;
-        if self.response_timer.is_overdue(Instant::now(), is_pending) {
+        if self.response_timer.is_overdue(Instant::now(), self.awaits_response()) {
             return Err(ResyncError::PeerTimeout);
         }
         while self.outbox.is_empty() {

@@ -338,6 +338,14 @@ impl WriteTracker {
         }
     }
 
+    /// Makes this instant the snapshot point, without a marker in the disk's queue. The copy may get any part of a write
+    /// that is in progress, as the disk would in a power failure. It therefore equals no disk, and is no sync point.
+    pub(crate) fn begin_snapshot_now(&self) {
+        if let Some(state) = &mut *self.0.resync.lock_high() {
+            state.has_snapshot = true;
+        }
+    }
+
     /// Called by the disk thread to start a checksum job on a background thread. A running job is dropped
     /// without calling its callback.
     pub(crate) fn start_checksum(&self, range: DiskRange, callback: ChecksumCallback) {

@@ -5,14 +5,12 @@
 
 mod archive;
 mod builder;
-mod changes;
 mod directory;
 mod file_system;
 mod integrity;
 
 pub use archive::import;
 pub use builder::Capacity;
-pub use changes::{OldCopy, send_changes};
 pub use directory::{CopySummary, create};
 pub use file_system::{pack_file_system, unpack_file_system};
 pub use integrity::{BadBlock, repair_blocks};

@@ -14,7 +14,7 @@ pub enum Target<'a> {
     Volume(&'a str),
     /// `@NAME`: what this workload has mounted.
     Workload(&'a str),
-    /// A path with a slash: an image file.
+    /// A path with a slash: a volume file.
     File(&'a Path),
 }
 

@@ -230,7 +230,7 @@ pub fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir> {
 /// Creates the file `to` from a session in which a daemon sends one. A failure may leave a part of it.
 ///
 /// Fails if `to` exists or cannot be written, if the transfer is incomplete, or after `cancel`.
-pub fn receive_download(mut connection: pollux_api::Connection, to: &Path, check: Check<'_>) -> Result<()> {
+fn receive_download(mut connection: pollux_api::Connection, to: &Path, check: Check<'_>) -> Result<()> {
     let next = || check().map_err(|error| Error::from_chain(error.as_ref())).and_then(|()| connection.receive());
     let file = File::create_new(to)?;
     file.set_permissions(PermissionsExt::from_mode(0o600))?;
