@@ -37,6 +37,37 @@ fn workload_reads_intact_data_from_a_block_that_is_damaged_on_one_replica() {
 }
 
 #[test]
+fn disk_of_a_stopped_vm_gets_a_new_second_copy_and_outlives_the_vm() {
+    let cluster = Cluster::start(3);
+    let mut client = cluster.run_workload(MachineKind::Riscv);
+    client.check();
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let spare = 3 - primary - backup;
+    let name = cluster.run_ok(spare, &["volume", "ls", "-q"]);
+    let name = name.trim();
+    assert_eq!(cluster.run_expect_err(spare, &["volume", "export", name]).code, ErrorCode::Unsupported);
+    cluster.run_ok(spare, &["stop", "vm"]);
+    cluster.signal(backup, Signal::KILL);
+    let file =
+        eventually("the third host has a copy", || cluster.volume_file(spare, "vm").filter(|file| file.exists()));
+    let original = cluster.volume_file(primary, "vm").expect("the host has a copy");
+    assert!(std::fs::read(&file).unwrap() == std::fs::read(original).unwrap());
+
+    cluster.signal(primary, Signal::KILL);
+    cluster.restart(backup);
+    cluster.run_ok(spare, &["start", "--no-wait", "vm"]);
+    eventually("another host runs it", || cluster.info(spare).primary);
+    cluster.restart(primary);
+    cluster.wait_for_primary_and_backup();
+    client.check_restarted();
+
+    assert!(cluster.run_ok(spare, &["rm", "--force", "vm"]).contains(&format!("its volumes stay: {name}")));
+    assert!(file.exists());
+    cluster.run_ok(spare, &["volume", "rm", name]);
+    eventually("the copy is deleted", || (!file.exists()).then_some(()));
+}
+
+#[test]
 fn host_that_has_missed_a_resize_becomes_backup_and_primary() {
     let cluster = Cluster::start(2);
     let (dir, mut address) = cluster.prepare_workload(MachineKind::Native, "workload");

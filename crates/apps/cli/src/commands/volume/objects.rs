@@ -136,7 +136,7 @@ pub fn create(
     }
 }
 
-/// Describes the volumes of the foreground workloads, which are images and have no names.
+/// Describes the volumes of the foreground workloads, which are files and have no names.
 fn foreground_volumes(global: &GlobalArgs) -> Result<Vec<VolumeInfo>> {
     let mut volumes = Vec::new();
     for info in workload::all(global)?.into_iter().filter(|info| info.created_ms.is_none()) {
@@ -171,7 +171,10 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
         let size = |field: fn(VolumeUsage) -> u64| {
             or_dash(volume.usage.map(|usage| ByteSize(field(usage).next_multiple_of(1 << 20))))
         };
-        let user = volume.workload.as_ref().map(|workload| format!("{workload}:{}", volume.targets.join(",")));
+        let user = volume.workload.as_ref().map(|workload| match &volume.targets[..] {
+            [] => workload.clone(),
+            targets => format!("{workload}:{}", targets.join(",")),
+        });
         let capacity = if volume.size.is_some() { size(|usage| usage.capacity) } else { "grows".into() };
         [
             volume.name.clone(),
@@ -241,26 +244,26 @@ fn remove_one(name: &str, args: &RemoveArgs, global: &GlobalArgs) -> Result<()> 
     }
 }
 
-/// Removes the image of a volume, or the disks that hosts have set aside as `NAME@TIME`.
-fn remove_files(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
+/// Removes a volume file, or the disks that hosts have set aside as `NAME@TIME`.
+fn remove_files(path: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
     let confirm = |what: &str| {
         if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files would be deleted") }
     };
-    let text = image.display().to_string();
-    if text.contains('/') && image.is_file() {
+    let text = path.display().to_string();
+    if text.contains('/') && path.is_file() {
         confirm(&text)?;
-        volume::remove(image)?;
+        volume::remove(path)?;
         return global.print_message(format_args!("removed {text}"));
     }
     let missing = || {
-        Error::new(ErrorCode::NotFound, format!("cannot find an image, or disks that were set aside, at {text}"))
+        Error::new(ErrorCode::NotFound, format!("cannot find a volume file, or disks that were set aside, at {text}"))
             .hint("`pollux cluster recover NAME` lists the copies of a workload")
     };
-    let parts = image.file_name().and_then(|name| name.to_str()?.split_once('@'));
+    let parts = path.file_name().and_then(|name| name.to_str()?.split_once('@'));
     let (name, time_ms) = parts.and_then(|(name, time)| Some((name, time.parse().ok()?))).ok_or_else(missing)?;
     let daemon = global.daemon()?.with_timeout(None);
     let mut copies = daemon.copies(name)?;
-    copies.retain(|copy| copy.set_aside.as_ref().is_some_and(|directory| Path::new(directory).ends_with(image)));
+    copies.retain(|copy| copy.set_aside.as_ref().is_some_and(|directory| Path::new(directory).ends_with(path)));
     let hosts =
         copies.iter().map(|copy| copy.host.0.clone()).reduce(|a, b| format!("{a} and {b}")).ok_or_else(missing)?;
     confirm(&format!("{text} on {hosts}"))?;
