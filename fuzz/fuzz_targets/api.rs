@@ -5,7 +5,10 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_api::{ExitRecord, Launch, Remote, Request, Response, Spec, StreamRequest, wire};
+use pollux_api::{
+    ExecEvent, ExitRecord, FilePart, InspectSnapshotInfo, Launch, LogEvent, Remote, ReplicaStatus, Request, Spec,
+    StreamRequest, wire,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -26,7 +29,11 @@ fuzz_target!(|bytes: &[u8]| {
         drop(spec.validate_managed());
     }
     messages::<Request>(bytes);
-    messages::<Response>(bytes);
+    messages::<ExecEvent>(bytes);
+    messages::<LogEvent>(bytes);
+    messages::<FilePart>(bytes);
+    drop(wire::receive_response::<ReplicaStatus>(&mut &*bytes));
+    drop(wire::receive_response::<InspectSnapshotInfo>(&mut &*bytes));
     messages::<StreamRequest>(bytes);
     for mut launch in messages::<Launch>(bytes) {
         launch.spec.resolve_paths("/workload".as_ref());

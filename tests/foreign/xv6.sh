@@ -73,9 +73,9 @@ python3 - "$work/pair.sock" "$address" <<'END'
 import json, socket, sys
 with socket.socket(socket.AF_UNIX) as replica:
     replica.connect(sys.argv[1])
-    request = {"name": "pair", "side": "primary", "request": {"add-backup": {"address": sys.argv[2]}}}
+    request = {"name": "pair", "request": {"add-backup": {"address": sys.argv[2]}}}
     replica.sendall(json.dumps({"replica": request}).encode() + b"\n")
-    assert json.loads(replica.makefile().readline()) == "ok"
+    assert json.loads(replica.makefile().readline()) is None
 END
 await "$work/primary.err" 'a backup has joined'
 ask "$work/primary" "echo kept > note; echo done" "^done"

@@ -8,7 +8,7 @@
 
 use crate::{lock, read_pod_ip, read_record_key, termination};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{ChunkReader, ChunkWriter, Error, ErrorCode, Response, enable_keepalive, wire};
+use pollux_api::{ChunkReader, ChunkWriter, Error, ErrorCode, enable_keepalive, wire};
 use pollux_daemon::RecordKey;
 use pollux_kubernetes::pod::{CLAIMS_DIR, TEMP_DIR, TRANSFER_PORT};
 use pollux_replica::{ErrorExt, error_line};
@@ -37,15 +37,23 @@ const CLIENT: &str = "transfer-client";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(crate) enum ClaimRequest {
-    /// Returns [`Response::Attached`], and then the claim's files.
+    /// Returns `()`, and then the claim's files.
     Read { volume: String },
-    /// Returns [`Response::Attached`], receives the files, and returns [`Response::Ok`] once they have replaced the
-    /// claim's and are durable. Returns [`Response::Ok`] at once if the claim has got them before.
+    /// Returns a [`WriteStart`], receives the files, and returns `()` once they have replaced the claim's and are durable.
     Write {
         volume: String,
         /// The number of the workload's last run. `None` if the workload was removed, or has never existed.
         run: Option<u64>,
     },
+}
+
+/// The first response to [`ClaimRequest::Write`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum WriteStart {
+    Accepted,
+    /// The claim has got the files before, and the request is over.
+    AlreadyWritten,
 }
 
 /// The key of one end, which trusts only the other end.
@@ -85,11 +93,10 @@ impl ClaimConnection {
         Ok(Self { reader: BufReader::new(stream) })
     }
 
-    /// Reads the next response and its payload. An error response becomes `Err`.
-    pub(crate) fn receive(&mut self) -> Result<(Response, Vec<u8>), Error> {
-        match wire::receive(&mut self.reader) {
-            Ok((Response::Error(error), _)) => Err(error),
-            Ok(message) => Ok(message),
+    /// Reads the next message and its payload. An error message becomes `Err`.
+    pub(crate) fn receive<T: serde::de::DeserializeOwned>(&mut self) -> Result<(T, Vec<u8>), Error> {
+        match wire::receive_response(&mut self.reader) {
+            Ok(result) => result,
             Err(error) => Err(Error::new(ErrorCode::Unreachable, format!("the transfer was interrupted: {error}"))),
         }
     }
@@ -182,7 +189,7 @@ impl Server {
                 error = error.hint("give the file to the user or the group of the template's first container");
             }
             // The client may be gone, and the log has the error too.
-            let _ = wire::send(connection.stream(), &Response::Error(error), &[]);
+            let _ = wire::send_error(connection.stream(), error);
         }
         result
     }
@@ -196,7 +203,7 @@ impl Server {
 
     fn read(&self, volume: &str, connection: &ClaimConnection) -> Result<()> {
         let claim = self.find_claim(volume)?;
-        wire::send(connection.stream(), &Response::Attached, &[])?;
+        wire::send(connection.stream(), &(), &[])?;
         let mut chunks = ChunkWriter::new(connection.stream());
         pack_file_system(&claim, &mut chunks)?;
         chunks.finish()?;
@@ -212,19 +219,19 @@ impl Server {
         let run_text = format!("{run:?}");
         match std::fs::read_to_string(&marker) {
             Ok(written) if run.is_none() || written == run_text => {
-                return Ok(wire::send(connection.stream(), &Response::Ok, &[])?);
+                return Ok(wire::send(connection.stream(), &WriteStart::AlreadyWritten, &[])?);
             }
             Ok(_) => std::fs::remove_file(&marker)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => bail!("cannot read {}: {error}", marker.display()),
         }
-        wire::send(connection.stream(), &Response::Attached, &[])?;
+        wire::send(connection.stream(), &WriteStart::Accepted, &[])?;
         let mut chunks = ChunkReader::new(|| connection.receive());
         unpack_file_system(&claim, &mut chunks)?;
         chunks.finish()?;
         std::fs::write(&marker, run_text).with_context(|| format!("cannot write {}", marker.display()))?;
         tracing::info!("wrote the claim of {volume}");
-        Ok(wire::send(connection.stream(), &Response::Ok, &[])?)
+        Ok(wire::send(connection.stream(), &(), &[])?)
     }
 }
 
@@ -254,7 +261,11 @@ mod tests {
             Self { directory, address }
         }
 
-        fn open(&self, secret: RecordKey, request: &ClaimRequest) -> Result<(Response, ClaimConnection)> {
+        fn open<T: serde::de::DeserializeOwned>(
+            &self,
+            secret: RecordKey,
+            request: &ClaimRequest,
+        ) -> Result<(T, ClaimConnection)> {
             let socket = TcpStream::connect(self.address)?;
             let mut connection = ClaimConnection::open(socket, secret, self.directory.path(), request)?;
             Ok((connection.receive()?.0, connection))
@@ -277,23 +288,25 @@ mod tests {
     fn claim_is_written_once_for_each_run_and_only_a_complete_stream_counts() {
         let from = TransferPod::start("new", false);
         let to = TransferPod::start("old", true);
-        let (_, mut source) = from.open(SECRET, &read("data")).unwrap();
-        let (_, sink) = to.open(SECRET, &write(Some(1))).unwrap();
+        let ((), mut source) = from.open(SECRET, &read("data")).unwrap();
+        let (_, sink): (WriteStart, _) = to.open(SECRET, &write(Some(1))).unwrap();
         let without_end = || match source.receive()? {
-            (Response::EndOfFile { .. }, _) => Err(Error::new(ErrorCode::Failed, "lost")),
+            (pollux_api::FilePart::End { .. }, _) => Err(Error::new(ErrorCode::Failed, "lost")),
             message => Ok(message),
         };
         assert!(relay(without_end, sink.stream()).is_err());
         drop(sink);
 
-        let (_, mut source) = from.open(SECRET, &read("data")).unwrap();
-        let (response, mut sink) = to.open(SECRET, &write(Some(1))).unwrap();
-        assert_eq!(response, Response::Attached);
+        let ((), mut source) = from.open(SECRET, &read("data")).unwrap();
+        let (response, mut sink): (WriteStart, _) = to.open(SECRET, &write(Some(1))).unwrap();
+        assert_eq!(response, WriteStart::Accepted);
         relay(|| source.receive(), sink.stream()).unwrap();
-        assert_eq!(sink.receive().unwrap().0, Response::Ok);
+        sink.receive::<()>().unwrap();
         assert!(to.has("new") && !to.has("old"));
-        for (run, expected) in [(Some(1), Response::Ok), (None, Response::Ok), (Some(2), Response::Attached)] {
-            assert_eq!(to.open(SECRET, &write(run)).unwrap().0, expected);
+        for (run, expected) in
+            [(Some(1), WriteStart::AlreadyWritten), (None, WriteStart::AlreadyWritten), (Some(2), WriteStart::Accepted)]
+        {
+            assert_eq!(to.open::<WriteStart>(SECRET, &write(run)).unwrap().0, expected);
         }
     }
 
@@ -302,16 +315,16 @@ mod tests {
         let pod = TransferPod::start("file", false);
         // More than the sockets hold.
         std::fs::write(pod.directory.path().join("data/large"), vec![1; 64 << 20]).unwrap();
-        let _stopped = pod.open(SECRET, &read("data")).unwrap();
-        assert_eq!(pod.open(SECRET, &read("data")).unwrap().0, Response::Attached);
+        let _stopped = pod.open::<()>(SECRET, &read("data")).unwrap();
+        pod.open::<()>(SECRET, &read("data")).unwrap();
     }
 
     #[test]
     fn other_key_other_path_and_write_to_a_read_only_pod_are_refused() {
         let pod = TransferPod::start("file", false);
-        assert!(pod.open(RecordKey([8; 32]), &read("data")).is_err());
+        assert!(pod.open::<()>(RecordKey([8; 32]), &read("data")).is_err());
         for request in [read(".."), read("data/.."), read("missing"), write(None)] {
-            assert!(pod.open(SECRET, &request).is_err(), "{request:?}");
+            assert!(pod.open::<()>(SECRET, &request).is_err(), "{request:?}");
         }
         assert!(pod.has("file"));
     }
@@ -320,6 +333,6 @@ mod tests {
     fn idle_connections_do_not_delay_a_client() {
         let pod = TransferPod::start("file", false);
         let _idle = Vec::from_iter((0..100).map(|_| TcpStream::connect(pod.address).unwrap()));
-        assert!(matches!(pod.open(SECRET, &read("data")).unwrap().0, Response::Attached));
+        pod.open::<()>(SECRET, &read("data")).unwrap();
     }
 }

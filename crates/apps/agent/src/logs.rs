@@ -3,7 +3,7 @@
 //! A new primary first prints the recent output that the guest has kept, so a failover repeats lines and loses none.
 
 use crate::{POLL_INTERVAL, Pod};
-use pollux_api::{Connection, OutputHeader, OutputStream, ReplicaRequest, Response, Spec};
+use pollux_api::{Connection, LogEvent, LogStart, OutputHeader, OutputStream, ReplicaRequest, Spec};
 use std::io::Write;
 
 /// Where the printed output ends. The offsets start again with each run, so the time comes first.
@@ -31,7 +31,7 @@ pub(crate) fn print_output(pod: &Pod) {
         if pod.local_primary().is_some()
             && let Ok(spec) = pod.replica().spec()
             && let request = (ReplicaRequest::Logs { follow: true, container: only_container(&spec) })
-            && let Ok((_, connection)) = pod.replica().open(request)
+            && let Ok(connection) = pod.replica().open(request)
             && connection.stream().set_read_timeout(None).is_ok()
         {
             print_session(connection, &mut printed);
@@ -46,12 +46,11 @@ fn only_container(spec: &Spec) -> Option<String> {
 }
 
 fn print_session(mut connection: Connection, printed: &mut Position) {
-    while let Ok((response, bytes)) = connection.receive() {
-        match response {
-            Response::Log(header) => print_part(header, &bytes, printed),
-            Response::Exited(_) => return,
-            _ => {}
-        }
+    if connection.receive::<LogStart>().is_err() {
+        return;
+    }
+    while let Ok((LogEvent::Part(header), bytes)) = connection.receive() {
+        print_part(header, &bytes, printed);
     }
 }
 

@@ -97,7 +97,7 @@ fn has_lost_volumes(pod: &Pod, info: &WorkloadInfo) -> bool {
     }
     // The daemon serves a volume only from the copy that the next start would use.
     let first = info.spec.machine.volumes().first().and_then(|volume| volume.name.as_deref());
-    first.is_none_or(|name| pod.daemon.open_volume(name, &VolumeRequest::Usage).is_err())
+    first.is_none_or(|name| pod.daemon.query_volume(name, VolumeRequest::Usage).is_err())
 }
 
 impl Observation {

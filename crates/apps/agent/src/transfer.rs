@@ -11,7 +11,7 @@ use crate::observation::read_workload;
 use crate::set::{self, ProtectedSet};
 use crate::{POLL_INTERVAL, Pod, lock, read_record_key, steps};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{Connection, Error, ErrorCode, Response, State, VolumeRequest, VolumeSettings, WorkloadInfo, wire};
+use pollux_api::{Connection, Error, ErrorCode, FilePart, State, VolumeRequest, VolumeSettings, WorkloadInfo, wire};
 use pollux_kubernetes::pod::{TEMP_DIR, TRANSFER_PORT};
 use pollux_kubernetes::{DataPhase, SetStatus, Transfer};
 use std::io::Write;
@@ -84,20 +84,16 @@ fn last_run(info: &WorkloadInfo) -> u64 {
 /// Passes the messages of one archive from `next` to `to`. Fails only if `next` does. The receiver's response says
 /// whether it has got them all: one that stops reading has sent the reason.
 pub(crate) fn relay(
-    mut next: impl FnMut() -> Result<(Response, Vec<u8>), Error>,
+    mut next: impl FnMut() -> Result<(FilePart, Vec<u8>), Error>,
     mut to: impl Write,
 ) -> Result<(), Error> {
     loop {
         let (message, payload) = next()?;
         let is_sent = wire::send(&mut to, &message, &payload).is_ok();
-        if !is_sent || !matches!(message, Response::Chunk { .. }) {
+        if !is_sent || !matches!(message, FilePart::Chunk { .. }) {
             return Ok(());
         }
     }
-}
-
-fn expect(response: Response, expected: &Response) -> Result<(), Error> {
-    if response == *expected { Ok(()) } else { Err(response.into_unexpected_error()) }
 }
 
 impl Job<'_> {
@@ -159,15 +155,16 @@ impl Job<'_> {
             self.pod.config.spec.machine.volumes().iter().find(|volume| volume.name.as_deref() == Some(name));
         let size = specified.and_then(|volume| volume.size);
         self.with_claim(&ClaimRequest::Read { volume: name.into() }, |mut claim| {
-            expect(claim.receive()?.0, &Response::Attached)?;
+            claim.receive::<()>()?;
             match daemon.create_volume(&VolumeSettings { name: name.into(), size, ..VolumeSettings::default() }) {
                 Err(error) if error.code == ErrorCode::AlreadyExists => {}
                 result => result?,
             }
-            let (response, mut volume) = daemon.open_volume(name, &VolumeRequest::Import { capacity: None })?;
-            expect(response, &Response::Attached)?;
+            let mut volume = daemon.open_volume(name, &VolumeRequest::Import { capacity: None })?;
+
             relay(|| claim.receive(), volume.stream())?;
-            Ok(expect(volume.receive()?.0, &Response::Ok)?)
+            volume.receive::<()>()?;
+            Ok(())
         })
     }
 
@@ -196,23 +193,20 @@ impl Job<'_> {
         }
         tracing::info!("exporting the volume {name}");
         self.with_claim(&ClaimRequest::Write { volume: name.into(), run: workload.map(last_run) }, |mut claim| {
-            match claim.receive()?.0 {
-                Response::Ok => return Ok(()),
-                response => expect(response, &Response::Attached)?,
+            if let (crate::claims::WriteStart::AlreadyWritten, _) = claim.receive()? {
+                return Ok(());
             }
             let mut volume = self.open_export(name)?;
             relay(|| volume.receive(), claim.stream())?;
-            Ok(expect(claim.receive()?.0, &Response::Ok)?)
+            claim.receive::<()>()?;
+            Ok(())
         })
     }
 
     /// The daemon serves only the newest data.
     fn open_export(&self, name: &str) -> Result<Connection> {
         let daemon = self.pod.daemon.clone().with_timeout(None);
-        let (response, connection) =
-            daemon.open_volume(name, &VolumeRequest::Export { path: String::new(), file_name: None })?;
-        expect(response, &Response::Attached)?;
-        Ok(connection)
+        Ok(daemon.open_volume(name, &VolumeRequest::Export { path: String::new(), file_name: None })?)
     }
 
     fn complete(&self) -> Result<()> {

@@ -4,7 +4,7 @@ use crate::global::GlobalArgs;
 use crate::output::sanitize;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{DaemonClient, Diagnosis, Error, ExitReason, Job, Response, State, WorkloadInfo};
+use pollux_api::{DaemonClient, Diagnosis, Error, ExitReason, Job, LogEvent, LogStart, State, WorkloadInfo};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -49,12 +49,10 @@ fn last_output(daemon: &DaemonClient, job: &Job) -> Result<Vec<String>, Error> {
         return Ok(Vec::new());
     }
     let mut connection = daemon.previous_logs(&job.subject, None, 1)?;
+    connection.receive::<LogStart>()?;
     let mut output = Vec::new();
-    loop {
-        match connection.receive()? {
-            (Response::Exited(_), _) => break,
-            (_, bytes) => output.extend(bytes),
-        }
+    while let (LogEvent::Part(_), bytes) = connection.receive()? {
+        output.extend(bytes);
     }
     let mut lines = Vec::from_iter(String::from_utf8_lossy(&output).lines().map(String::from));
     Ok(lines.split_off(lines.len().saturating_sub(LAST_LINES)))

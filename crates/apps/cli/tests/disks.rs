@@ -1,7 +1,7 @@
 //! Hung and slow disks, and the contents of the images after a pair has exited.
 
 use crate::common::*;
-use pollux_api::{DiskReport, Response};
+use pollux_api::DiskReport;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -84,10 +84,7 @@ fn backup_with_a_hung_disk_exits_and_the_vm_continues() {
 #[test]
 fn verify_reports_the_first_differing_block_under_load() {
     let pair = Pair::start(&PairOptions { disk_bytes: 64 << 20, ..PairOptions::default() });
-    let verify = || match replica(&pair.dir, "vm").call(ReplicaRequest::VerifyDisks) {
-        Ok(Response::Disks(disks)) => disks,
-        other => panic!("{other:?}"),
-    };
+    let verify = || replica(&pair.dir, "vm").query(ReplicaRequest::VerifyDisks).expect("compare the disks");
     let report = |differs_at: Option<u64>| {
         let differs_on = differs_at.and(pair.backup_status().and_then(|status| status.listen));
         [DiskReport {

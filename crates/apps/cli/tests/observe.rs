@@ -4,7 +4,6 @@
 
 use crate::common::guest::*;
 use crate::common::*;
-use pollux_api::Response;
 use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
@@ -287,8 +286,8 @@ fn sessions_are_consistent_and_cannot_harm_the_vm() {
         assert!(before != later, "{instance}: a new session sees newer memory");
         // One client stays silent, one disconnects and one sends garbage; the next one is served all the same.
         let open = || {
-            let (response, connection) = replica.open(ReplicaRequest::Inspect).expect("open a session");
-            assert!(matches!(response, Response::Frozen(_)), "{response:?}");
+            let mut connection = replica.open(ReplicaRequest::Inspect).expect("open a session");
+            connection.receive::<pollux_api::InspectSnapshotInfo>().expect("the snapshot is taken");
             connection
         };
         let mut silent = InspectClient::open(&replica).expect("open a session");
@@ -297,7 +296,7 @@ fn sessions_are_consistent_and_cannot_harm_the_vm() {
         assert!(error.message.contains("has sent no request"), "{instance}: {error}");
         let mut garbage = open();
         garbage.stream().write_all(b"{\"read\":[1]}\n").expect("send the message");
-        garbage.receive().expect_err("the session ends");
+        garbage.receive::<serde_json::Value>().expect_err("the session ends");
         count(&mut client);
         read_all(&mut InspectClient::open(&replica).expect("open a session"));
     }

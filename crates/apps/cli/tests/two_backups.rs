@@ -2,7 +2,6 @@
 //! switched over to. One client checks every response throughout.
 
 use crate::common::*;
-use pollux_api::Response;
 use pollux_storage::label;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -147,10 +146,8 @@ impl Group {
 
     /// Returns the backup whose disk differs from the primary's.
     fn verify_disks(&self) -> Option<String> {
-        match replica(self.dir(), &self.primary.name).call(ReplicaRequest::VerifyDisks) {
-            Ok(Response::Disks(mut disks)) => disks.remove(0).differs_on,
-            other => panic!("{other:?}"),
-        }
+        let disks = replica(self.dir(), &self.primary.name).query(ReplicaRequest::VerifyDisks);
+        disks.expect("compare the disks").remove(0).differs_on
     }
 }
 

@@ -15,7 +15,7 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, store_unavailable};
 use crate::store::webhook::{self, WebhookRecord};
 use pollux_api::shared_port::{self, SharedListener};
-use pollux_api::{Error, ErrorCode, Request, Response, StoreAccess, StoreInfo, wire};
+use pollux_api::{Error, ErrorCode, Request, Returns, StoreAccess, StoreInfo, wire};
 use pollux_arbiter::kv::{ABSENT_KEY, KvStore};
 use pollux_arbiter::relocation::{self, Item, Movable, Move, MoveError};
 use pollux_arbiter::{Arbiter, Epoch, Location, Marker, MarkerState};
@@ -24,6 +24,7 @@ use pollux_replica::{ErrorExt, error_line};
 use pollux_store::random::random_bytes;
 use pollux_store::{BUILT_IN_NAME, ClusterStore, DirectoryStore, StoreError, StoreUrl, witness};
 use pollux_trust::ConnectError;
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -320,14 +321,23 @@ impl StoreMover {
         Err(unreachable(failures.join("; ")))
     }
 
-    fn send(&self, peer: &Host, request: &Request) -> io::Result<Response> {
+    /// The inner error is the peer's.
+    fn send<T: DeserializeOwned>(
+        &self,
+        peer: &Host,
+        request: &impl Fn(Returns<T>) -> Request,
+    ) -> io::Result<Result<T, Error>> {
         let stream = remote::connect(&self.dir, &peer.address, PEER_TIMEOUT)?;
-        wire::send(&stream, request, &[])?;
-        Ok(wire::receive(&mut BufReader::new(stream))?.0)
+        wire::send(&stream, &request(Returns::default()), &[])?;
+        Ok(wire::receive_response(&mut BufReader::new(stream))?.map(|(response, _)| response))
     }
 
     /// Sends `request` to all `peers` at once. Returns the response of each one that is not silent.
-    fn broadcast(&self, peers: &[Host], request: &Request) -> BTreeMap<HostName, Response> {
+    fn broadcast<T: DeserializeOwned + Send>(
+        &self,
+        peers: &[Host],
+        request: &(impl Fn(Returns<T>) -> Request + Sync),
+    ) -> BTreeMap<HostName, Result<T, Error>> {
         std::thread::scope(|scope| {
             let mut threads = Vec::new();
             for peer in peers {
@@ -350,10 +360,8 @@ impl StoreMover {
         }
         let Some((name, _)) = newest.filter(|(_, epoch)| *epoch > location.epoch) else { return Ok(()) };
         let Some(peer) = self.peers().into_iter().find(|peer| peer.name == name) else { return Ok(()) };
-        match self.send(&peer, &Request::Store(None))? {
-            Response::Store(access) => self.exchange_access(Some(&access)).map(drop),
-            other => Err(io::Error::other(other.into_unexpected_error())),
-        }
+        let access = self.send(&peer, &|returns| Request::Store(None, returns))?.map_err(io::Error::other)?;
+        self.exchange_access(Some(&access)).map(drop)
     }
 
     /// Completes a move whose host has failed. `watched` is what the last call has seen.
@@ -390,7 +398,7 @@ impl StoreMover {
     fn announce(&self, location: &Location) -> Result<(), Error> {
         self.adopt(location);
         let access = store_access::describe(&self.dir, location).map_err(|error| Error::from_chain(&error))?;
-        self.broadcast(&self.live_peers(), &Request::Store(Some(access)));
+        self.broadcast(&self.live_peers(), &|returns| Request::Store(Some(access.clone()), returns));
         self.log_move(format!("the store has moved to {}", self.describe_location()));
         Ok(())
     }
@@ -424,8 +432,10 @@ impl StoreMover {
 
     /// Checks that no host which is up would lose the store.
     fn check_reachable(&self, url: &StoreUrl) -> Result<(), Error> {
-        for (host, response) in self.broadcast(&self.live_peers(), &Request::ProbeStore { url: url.to_string() }) {
-            if let Response::Error(error) = response {
+        for (host, response) in
+            self.broadcast(&self.live_peers(), &|_: Returns<()>| Request::ProbeStore { url: url.to_string() })
+        {
+            if let Err(error) = response {
                 let cause = format!("{host} could not use {url}: {}", error.message);
                 return Err(
                     move_error(ErrorCode::Unreachable, cause).hint("nothing has changed; all hosts must reach it")
@@ -467,7 +477,7 @@ impl StoreMover {
     /// Asks the store and all other members.
     pub(crate) fn info(&self) -> StoreInfo {
         let peers = self.peers();
-        let responses = self.broadcast(&peers, &Request::Store(None));
+        let responses = self.broadcast(&peers, &|returns| Request::Store(None, returns));
         let silent_hosts = peers.iter().map(|peer| peer.name.clone()).filter(|name| !responses.contains_key(name));
         let silent_hosts = Vec::from_iter(silent_hosts);
         // Clients wait during a forced move, so a silent host is not asked twice.
@@ -488,14 +498,14 @@ impl StoreMover {
     /// that `off_hosts` are off. The default of `url` is this host, or the current location if the store works.
     pub(crate) fn force_to(&self, url: Option<&StoreUrl>, off_hosts: &[HostName]) -> Result<(), Error> {
         let peers = self.peers();
-        let responses = self.broadcast(&peers, &Request::Store(None));
+        let responses = self.broadcast(&peers, &|returns| Request::Store(None, returns));
         let silent = require_confirmed(&peers, &responses, off_hosts)?;
         for (host, response) in &responses {
-            if let Response::Error(error) = response {
+            if let Err(error) = response {
                 let hint = "if this host was removed, run `pollux cluster leave --force`, and join again";
                 return Err(move_error(ErrorCode::WrongState, format!("{host} is up: {}", error.message)).hint(hint));
             }
-            if let Response::Store(access) = response {
+            if let Ok(access) = response {
                 self.exchange_access(Some(access)).map_err(|error| Error::from_chain(&error))?;
             }
         }
@@ -542,9 +552,10 @@ impl StoreMover {
         self.adopt(&request.to);
         let access = store_access::describe(&self.dir, &request.to).map_err(|error| Error::from_chain(&error))?;
         let responding = Vec::from_iter(peers.iter().filter(|peer| !silent.contains(&peer.name)).cloned());
-        let responses = self.broadcast(&responding, &Request::Store(Some(access)));
+        let responses = self.broadcast(&responding, &|returns| Request::Store(Some(access.clone()), returns));
         require_confirmed(&responding, &responses, &[])?;
-        let has_adopted = |response: &Response| matches!(response, Response::Store(access) if access.epoch == epoch.0);
+        let has_adopted =
+            |response: &Result<StoreAccess, Error>| response.as_ref().is_ok_and(|access| access.epoch == epoch.0);
         if !responses.values().all(has_adopted) || self.store.location().epoch != epoch {
             return Err(step_error(MoveError::Conflict));
         }
@@ -580,16 +591,16 @@ impl StoreMover {
 }
 
 /// Returns a response that stands for `error`, if the peer has refused this host's key. Such a peer is not silent.
-fn rejection(error: io::Error) -> Option<Response> {
+fn rejection<T>(error: io::Error) -> Option<Result<T, Error>> {
     let cause = error.get_ref()?.downcast_ref::<ConnectError>()?;
     let is_rejected = matches!(cause, ConnectError::Rejected { .. });
-    is_rejected.then(|| Response::Error(Error::new(ErrorCode::PermissionDenied, cause.to_string())))
+    is_rejected.then(|| Err(Error::new(ErrorCode::PermissionDenied, cause.to_string())))
 }
 
 /// Returns the `peers` without a response. Fails unless an operator has confirmed that they are off.
 fn require_confirmed(
     peers: &[Host],
-    responses: &BTreeMap<HostName, Response>,
+    responses: &BTreeMap<HostName, Result<StoreAccess, Error>>,
     off_hosts: &[HostName],
 ) -> Result<BTreeSet<HostName>, Error> {
     let names = peers.iter().map(|peer| peer.name.clone());

@@ -3,11 +3,13 @@
 use crate::daemon::{DaemonClient, Remote};
 use crate::error::{Error, ErrorCode};
 use crate::management::Job;
-use crate::request::{ReplicaRequest, Request, Response, Side, StreamRequest};
+use crate::request::{ReplicaRequest, Request, Side, StreamRequest};
+use crate::response::Returns;
 use crate::spec::Spec;
 use crate::status::{ReplicaStatus, WorkloadInfo};
 use crate::units::Interval;
 use crate::{paths, wire};
+use serde::de::DeserializeOwned;
 use std::io::{self, BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -23,7 +25,7 @@ pub struct Endpoint {
     timeout: Option<Duration>,
 }
 
-/// An open session, after its first response.
+/// A connection on which a request was sent.
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) reader: BufReader<UnixStream>,
@@ -54,9 +56,7 @@ impl Endpoint {
         }
     }
 
-    /// Sends a request and returns the first response. An error response becomes `Err`; a failure of the connection has
-    /// the code `Unreachable`.
-    pub fn open(&self, request: &Request) -> Result<(Response, Connection), Error> {
+    fn connect(&self, request: &Request) -> Result<Connection, Error> {
         let connect = || {
             let stream = pollux_fs::socket::connect_within(&self.socket, self.timeout.unwrap_or(DEFAULT_TIMEOUT))?;
             stream.set_read_timeout(self.timeout)?;
@@ -64,15 +64,21 @@ impl Endpoint {
             Ok(stream)
         };
         let peer = self.socket.display().to_string();
-        let mut connection = Connection::new(connect().map_err(|error| unreachable_error(&peer, &error))?, peer);
-        Ok((connection.receive()?.0, connection))
+        Ok(Connection::new(connect().map_err(|error| unreachable_error(&peer, &error))?, peer))
     }
 
-    /// Like [`Endpoint::open`], for a request that has one response.
+    /// Sends a request without a [`Returns`], and waits until it is done.
     ///
-    /// Fails as [`Endpoint::open`] does.
-    pub fn call(&self, request: &Request) -> Result<Response, Error> {
-        Ok(self.open(request)?.0)
+    /// Fails as [`Connection::receive`] does.
+    pub fn call(&self, request: &Request) -> Result<(), Error> {
+        self.connect(request)?.into_response()
+    }
+
+    /// Sends a request, such as `Request::Get`, and returns its response.
+    ///
+    /// Fails as [`Connection::receive`] does.
+    pub fn query<T: DeserializeOwned>(&self, request: impl FnOnce(Returns<T>) -> Request) -> Result<T, Error> {
+        self.connect(&request(Returns::default()))?.into_response()
     }
 }
 
@@ -87,15 +93,6 @@ pub(crate) fn unreachable_error(peer: &str, error: &io::Error) -> Error {
     Error::new(ErrorCode::Unreachable, format!("cannot reach {peer}: {cause}"))
 }
 
-impl Response {
-    /// The error for a response that does not belong to the request.
-    #[must_use]
-    pub fn into_unexpected_error(self) -> Error {
-        Error::new(ErrorCode::Failed, format!("cannot use the response {self:?}"))
-            .hint("use the same version of Pollux for client and server")
-    }
-}
-
 impl Connection {
     /// Wraps a socket on which a request was sent. `peer` names the server in errors.
     #[must_use]
@@ -103,14 +100,23 @@ impl Connection {
         Self { reader: BufReader::new(stream), peer }
     }
 
-    /// Reads the next response and its payload. An error response becomes `Err`.
+    /// Reads the server's next message and its payload.
     ///
-    /// Fails with `Unreachable` if the connection is closed or times out, or if the message is malformed.
-    pub fn receive(&mut self) -> Result<(Response, Vec<u8>), Error> {
-        match wire::receive(&mut self.reader).map_err(|error| unreachable_error(&self.peer, &error))? {
-            (Response::Error(error), _) => Err(error),
-            message => Ok(message),
-        }
+    /// Fails with the server's error, with `Unreachable` if the connection is closed or times out, and with `Failed` if
+    /// the message is no `T`.
+    pub fn receive<T: DeserializeOwned>(&mut self) -> Result<(T, Vec<u8>), Error> {
+        wire::receive_response(&mut self.reader).map_err(|error| unreachable_error(&self.peer, &error))?
+    }
+
+    /// Reads the last message. Fails as [`Connection::receive`] does.
+    pub fn into_response<T: DeserializeOwned>(mut self) -> Result<T, Error> {
+        Ok(self.receive()?.0)
+    }
+
+    /// Waits until the requested session has started. Fails as [`Connection::receive`] does.
+    pub fn into_session(mut self) -> Result<Self, Error> {
+        self.receive::<()>()?;
+        Ok(self)
     }
 
     /// Sends a message in a streaming session (console, logs, exec or inspection).
@@ -137,7 +143,7 @@ pub enum Route {
 /// A client for one workload.
 ///
 /// A request fails with `Unreachable` if the connection cannot be made, is closed or times out, and with the error
-/// that the daemon or the replica returns. It fails with `Failed` if the response is not of the expected kind.
+/// that the daemon or the replica returns. It fails with `Failed` if the response has another type.
 #[derive(Clone, Debug)]
 pub struct WorkloadClient {
     pub name: String,
@@ -177,32 +183,40 @@ impl WorkloadClient {
         }
     }
 
-    fn send(&self, request: ReplicaRequest) -> Result<(Response, Option<Connection>), Error> {
+    fn connect(&self, request: ReplicaRequest) -> Result<Connection, Error> {
         match &self.route {
-            Route::Daemon(daemon) => daemon.open_replica((&self.name, self.side), &request),
-            Route::Replica(endpoint) => {
-                let (response, connection) = endpoint.open(&Request::Replica { name: self.name.clone(), request })?;
-                Ok((response, Some(connection)))
-            }
+            Route::Daemon(daemon) => daemon.connect_replica((&self.name, self.side), &request),
+            Route::Replica(endpoint) => endpoint.connect(&Request::Replica { name: self.name.clone(), request }),
         }
     }
 
-    /// Starts a session with the replica; see [`Endpoint::open`].
-    ///
-    /// Fails as described at [`WorkloadClient`]. Through a daemon, `Status` and `Unsupported` start no session, and
-    /// fail with `Failed`.
-    pub fn open(&self, request: ReplicaRequest) -> Result<(Response, Connection), Error> {
-        match self.send(request)? {
-            (response, Some(connection)) => Ok((response, connection)),
-            (response, None) => Err(response.into_unexpected_error()),
-        }
-    }
-
-    /// Like [`WorkloadClient::open`], for a request that has one response.
+    /// Starts a session with the replica.
     ///
     /// Fails as described at [`WorkloadClient`].
-    pub fn call(&self, request: ReplicaRequest) -> Result<Response, Error> {
-        Ok(self.send(request)?.0)
+    pub fn open(&self, request: ReplicaRequest) -> Result<Connection, Error> {
+        self.connect(request)?.into_session()
+    }
+
+    /// Sends a request without a [`Returns`], and waits until it is done.
+    ///
+    /// Fails as described at [`WorkloadClient`].
+    pub fn call(&self, request: ReplicaRequest) -> Result<(), Error> {
+        self.connect(request)?.into_response()
+    }
+
+    /// Sends a request, such as `ReplicaRequest::VerifyDisks`, and returns its response.
+    ///
+    /// Fails as described at [`WorkloadClient`].
+    pub fn query<T: DeserializeOwned>(&self, request: impl FnOnce(Returns<T>) -> ReplicaRequest) -> Result<T, Error> {
+        let request = request(Returns::default());
+        // These have endpoints of their own, for which the role *read* is enough.
+        match (&self.route, &request) {
+            (Route::Daemon(daemon), ReplicaRequest::Status(_)) => daemon.get_replica((&self.name, self.side), ""),
+            (Route::Daemon(daemon), ReplicaRequest::Unsupported(_)) => {
+                daemon.get_replica((&self.name, self.side), "/unsupported")
+            }
+            _ => self.connect(request)?.into_response(),
+        }
     }
 
     /// The state of the workload.
@@ -211,10 +225,7 @@ impl WorkloadClient {
     pub fn info(&self) -> Result<WorkloadInfo, Error> {
         match &self.route {
             Route::Daemon(daemon) => daemon.workload(&self.name),
-            Route::Replica(endpoint) => match endpoint.call(&Request::Get)? {
-                Response::Workload(info) => Ok(*info),
-                other => Err(other.into_unexpected_error()),
-            },
+            Route::Replica(endpoint) => endpoint.query(Request::Get),
         }
     }
 
@@ -224,7 +235,7 @@ impl WorkloadClient {
     pub fn stop(&self, timeout: Option<Interval>) -> Result<Option<Job>, Error> {
         match &self.route {
             Route::Daemon(daemon) => daemon.stop(&self.name, timeout).map(Some),
-            Route::Replica(endpoint) => endpoint.call(&Request::Stop { timeout }).map(|_| None),
+            Route::Replica(endpoint) => endpoint.call(&Request::Stop { timeout }).map(|()| None),
         }
     }
 
@@ -232,20 +243,14 @@ impl WorkloadClient {
     ///
     /// Fails as described at [`WorkloadClient`].
     pub fn status(&self) -> Result<ReplicaStatus, Error> {
-        match self.call(ReplicaRequest::Status)? {
-            Response::Status(status) => Ok(*status),
-            other => Err(other.into_unexpected_error()),
-        }
+        self.query(ReplicaRequest::Status)
     }
 
     /// The specification that the replica runs with.
     ///
     /// Fails as described at [`WorkloadClient`].
     pub fn spec(&self) -> Result<Spec, Error> {
-        match self.call(ReplicaRequest::Spec)? {
-            Response::Spec(spec) => Ok(*spec),
-            other => Err(other.into_unexpected_error()),
-        }
+        self.query(ReplicaRequest::Spec)
     }
 }
 

@@ -15,6 +15,7 @@ mod launch;
 mod management;
 pub mod paths;
 mod request;
+mod response;
 mod schema;
 pub mod server;
 pub mod shared_port;
@@ -42,8 +43,9 @@ pub use pollux_cluster::{
 pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{
     ContainerAction, ExecRequest, Heartbeat, InspectSnapshotInfo, MAX_STDIN_BYTES, Membership, ReplicaRequest, Request,
-    Response, RunnerUpgrade, STDIN_WINDOW, Side, StoreAccess, StreamRequest, Task, WindowSize,
+    RunnerUpgrade, STDIN_WINDOW, Side, StoreAccess, StreamRequest, Task, WindowSize,
 };
+pub use response::{ExecEvent, FilePart, LogEvent, LogStart, Response, Returns, WatchEvent};
 pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;
 pub use status::*;

@@ -1,21 +1,21 @@
-//! Requests and responses of replicas and gateways, and between daemons. [`crate::wire`] defines their framing.
+//! The requests to replicas and gateways, and between daemons. [`crate::wire`] defines their framing.
 //!
-//! A connection carries one [`Request`] and one [`Response`]. The responses `Attached` and `Frozen` start a streaming
-//! *session*: the client then sends [`StreamRequest`]s and the server sends further responses, until either side closes
-//! the connection.
+//! A connection carries one [`Request`] and its response, whose type the request names with a [`Returns`]. Some requests
+//! start a *session*: after the response `()`, the client sends [`StreamRequest`]s and the server sends further messages,
+//! until either side closes the connection.
 
-use crate::error::Error;
+use crate::response::Returns;
 use crate::spec::{Signal, Spec, Strategy};
 use crate::status::{DiskReport, GatewayStatus, ReplicaStatus, UnsupportedSyscall, WorkloadInfo};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
-use pollux_view::OutputHeader;
+
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
 
 /// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
-/// [`Response::StdinConsumed`] reopens the window.
+/// [`crate::ExecEvent::StdinConsumed`] reopens the window.
 pub const STDIN_WINDOW: usize = 64 << 10;
 /// The largest payload of one [`StreamRequest::Stdin`] in such a session, in bytes.
 pub const MAX_STDIN_BYTES: usize = 16 << 10;
@@ -24,35 +24,40 @@ pub const MAX_STDIN_BYTES: usize = 16 << 10;
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
-    /// To a replica. Returns [`Response::Workload`].
-    Get,
+    /// To a replica.
+    Get(Returns<WorkloadInfo>),
     /// To a replica. Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
     Stop { timeout: Option<Interval> },
     /// To a replica, which ignores `name`; or between hosts, for the receiver's replica of the workload `name`.
     Replica { name: String, request: ReplicaRequest },
-    /// Between hosts only. Returns [`Response::Heartbeat`]. Further heartbeats may follow on the same connection.
+    /// Between hosts only. Returns the receiver's [`Heartbeat`]. Further ones may follow on the same connection.
     /// A payload is padding.
     Heartbeat(Heartbeat),
-    /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
-    Membership,
+    /// Between hosts only, from a host that has just enrolled with a join token.
+    Membership(Returns<Membership>),
     /// Between hosts only. The receiver uses this store from now on, unless it knows a later one. Returns
-    /// [`Response::Store`] with the one that it uses then.
-    Store(Option<StoreAccess>),
+    /// the one that it uses then.
+    Store(Option<StoreAccess>, Returns<StoreAccess>),
     /// Between hosts only. Fails if the receiver could not use the store after a move to `url`.
     ProbeStore { url: String },
-    /// Between hosts only. Returns [`Response::File`] for a boot file, or for the output of a run.
-    File { name: String, file: String },
+    /// Between hosts only. Returns the size of a boot file, or of the output of a run. That many raw bytes follow.
+    File {
+        name: String,
+        file: String,
+        #[serde(skip)]
+        returns: Returns<u64>,
+    },
     /// Between hosts only, for the receiver's files of the workload `name`.
     Storage { name: String, request: crate::StorageRequest },
     /// Between hosts only, for the receiver's copy of the volume `name`, with which no workload runs.
     Volume { name: String, request: crate::VolumeRequest },
     /// Between hosts only. Like [`crate::VolumeRequest::Read`], for any copy that has the content of the volume `name`.
     VolumeContent { name: String },
-    /// To a host's gateway. Returns [`Response::Gateway`].
-    GatewayStatus,
-    /// To a host's gateway, or between hosts. Returns [`Response::Connections`].
-    GatewayConnections,
-    /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of
+    /// To a host's gateway.
+    GatewayStatus(Returns<GatewayStatus>),
+    /// To a host's gateway, or between hosts.
+    GatewayConnections(Returns<crate::HostConnections>),
+    /// To a host's gateway. Starts a session once the guest has accepted, and then carries the bytes of
     /// the TCP connection.
     Dial { guest: SocketAddrV4 },
 }
@@ -84,17 +89,18 @@ pub enum Task {
     Kill { side: Side },
 }
 
-/// A request that a replica serves. The response is [`Response::Ok`] unless stated otherwise.
+/// A request that a replica serves.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ReplicaRequest {
-    /// Returns [`Response::Status`].
-    Status,
-    /// Returns [`Response::Changed`] at once and after each change of [`ReplicaStatus::summary`], and otherwise
-    /// [`Response::Ok`] every two seconds.
+    #[schema(value_type = ())]
+    Status(Returns<ReplicaStatus>),
+    /// Starts a session with a [`crate::WatchEvent`] at once, after each change of [`ReplicaStatus::summary`], and
+    /// otherwise every two seconds.
     Watch,
-    /// Returns [`Response::Spec`], with the paths of the replica's host.
-    Spec,
+    /// Returns the specification, with the paths of the replica's host.
+    #[schema(value_type = ())]
+    Spec(Returns<Spec>),
     /// On the primary: asks the guest to shut down, and stops both replicas after `timeout`. A backup exits at once.
     Stop {
         timeout: Interval,
@@ -178,13 +184,15 @@ pub enum ReplicaRequest {
     SetStrategy {
         strategy: Strategy,
     },
-    /// Gives a native workload another runner while it runs. Returns [`Response::RunnerUpgrade`].
+    /// Gives a native workload another runner while it runs.
     UpgradeRunner {
         /// Its digest, which a daemon also accepts in part. The default is the current runner of the primary's host.
         runner: Option<String>,
         /// A daemon sets this when it has found the runner on the hosts of all replicas.
         #[serde(default)]
         is_checked: bool,
+        #[serde(skip)]
+        returns: Returns<RunnerUpgrade>,
     },
     /// Stores the guest problems that `pollux observe watch` has detected, for status reports.
     Findings {
@@ -193,27 +201,27 @@ pub enum ReplicaRequest {
         #[serde(default)]
         age_ms: u64,
     },
-    /// Returns [`Response::Disks`] once all replicas have read their disks.
-    VerifyDisks,
+    /// Returns once all replicas have read their disks.
+    #[schema(value_type = ())]
+    VerifyDisks(Returns<Vec<DiskReport>>),
     /// Reads or resizes the volume with this index. While a daemon runs, clients name the volume to it instead.
     Volume {
         slot: u8,
         request: crate::VolumeRequest,
     },
-    /// Lists the syscalls that the workload used and the library OS lacks. Returns [`Response::Unsupported`].
-    Unsupported,
-    /// Returns [`Response::Attached`], then the console's output. Accepts `Stdin`.
+    /// Lists the syscalls that the workload used and the library OS lacks.
+    #[schema(value_type = ())]
+    Unsupported(Returns<Vec<UnsupportedSyscall>>),
+    /// Starts a session with the console's output in [`crate::ExecEvent`]s. Accepts `Stdin`.
     Console,
-    /// Returns [`Response::Attached`], `LogStart`, a `Log` for each part of the recent output, and `Exited(0)`; with
-    /// `follow`, all further output.
+    /// Starts a session with a [`crate::LogStart`] and the recent output; with `follow`, all further output.
     Logs {
         follow: bool,
         /// Without one, the lines of all containers, each after its container's name.
         #[serde(default)]
         container: Option<String>,
     },
-    /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin`, `Signal`
-    /// and `Resize`.
+    /// Starts a session with the program's [`crate::ExecEvent`]s. Accepts `Stdin`, `CloseStdin`, `Signal` and `Resize`.
     Exec(ExecRequest),
     /// Like `Exec`, but the library OS copies files instead of running `command`. The input and the output are the
     /// messages of `pollux_libos::file_transfer`.
@@ -226,13 +234,13 @@ pub enum ReplicaRequest {
         #[serde(default)]
         container: Option<String>,
     },
-    /// Starts read access to a copy-on-write snapshot of the guest. Returns [`Response::Frozen`]. Accepts `Read`,
-    /// `Gather`, `Find` and `Snapshot` for up to 10 s.
+    /// Starts a session for a copy-on-write snapshot of the guest, and sends an [`InspectSnapshotInfo`] once that
+    /// exists. Accepts `Read`, `Gather`, `Find` and `Snapshot` for up to 10 s.
     Inspect,
-    /// For a VM, like `Inspect`. For a native workload, returns [`Response::Frozen`] and accepts `Query`.
+    /// For a VM, like `Inspect`. For a native workload, the session accepts `Query` instead.
     Observe {
-        /// Starts the session at the guest's next reboot or exit, with its last state. Returns [`Response::Ok`] every
-        /// second until then.
+        /// Takes the snapshot at the guest's next reboot or exit, with its last state. Sends `None` every second until
+        /// then.
         at_exit: bool,
     },
 }
@@ -276,6 +284,8 @@ pub struct WindowSize {
 }
 
 /// A message from the client during a session.
+///
+/// The response to a request for bytes is whether they exist, with the bytes as its payload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StreamRequest {
@@ -286,88 +296,22 @@ pub enum StreamRequest {
     Signal(u32),
     /// The new size of the program's terminal.
     Resize(WindowSize),
-    /// Reads at most 256 KiB of guest physical memory. Returns [`Response::Memory`].
+    /// Reads at most 256 KiB of guest physical memory.
     Read {
         address: u64,
         length: u32,
     },
-    /// Reads 256 bytes at each of at most 160 guest physical addresses. Returns [`Response::Memory`].
+    /// Reads 256 bytes at each of at most 160 guest physical addresses.
     Gather(Vec<u64>),
-    /// Finds the first page at or after `from` that starts with `text`. Returns [`Response::Page`].
+    /// Finds the first page at or after `from` that starts with `text`. Returns its address as an `Option<u64>`.
     Find {
         from: u64,
         text: String,
     },
-    /// Reads the next part of the machine's snapshot. Returns [`Response::Memory`], with `present` false after the last
-    /// part.
+    /// Reads the next part of the machine's snapshot. No bytes exist after the last part.
     Snapshot,
-    /// An encoded `pollux_view::Query`. Returns [`Response::Memory`] with the response of the library OS.
+    /// An encoded `pollux_view::Query`. The bytes are the response of the library OS.
     Query(Vec<u8>),
-}
-
-/// A message from the server.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Response {
-    Ok,
-    Error(Error),
-    Workload(Box<WorkloadInfo>),
-    /// The replica's status has changed.
-    Changed,
-    Heartbeat(Heartbeat),
-    Membership(Membership),
-    Store(StoreAccess),
-    /// `bytes` raw bytes follow this message.
-    File {
-        bytes: u64,
-    },
-    /// The payload is a part of a file, from byte `offset` on.
-    Chunk {
-        offset: u64,
-    },
-    /// The payload is a frame of the resync that copies a volume, in either direction.
-    Frame,
-    /// All chunks of a file of this length have been sent.
-    EndOfFile {
-        bytes: u64,
-    },
-    History(crate::HistoryListing),
-    Gateway(GatewayStatus),
-    Connections(crate::HostConnections),
-    Status(Box<ReplicaStatus>),
-    Spec(Box<Spec>),
-    Disks(Vec<DiskReport>),
-    Volume(crate::VolumeUsage),
-    Entries(Vec<crate::VolumeEntry>),
-    Unsupported(Vec<UnsupportedSyscall>),
-    RunnerUpgrade(RunnerUpgrade),
-    /// A session has started.
-    Attached,
-    /// The payload is standard output, or console output.
-    Stdout,
-    /// The payload is standard error.
-    Stderr,
-    /// Describes the log that follows.
-    LogStart {
-        /// The offset after the output so far.
-        end: u64,
-        /// The number of the run, if it has ended. 0 stands for the messages of a replica that could not start.
-        run: Option<u64>,
-    },
-    /// The payload is a part of the log. A failover keeps the offsets of a native workload, and resets those of a VM.
-    Log(OutputHeader),
-    /// The program has read this many more bytes of its input.
-    StdinConsumed(u64),
-    /// The session is over: the exit status, or 128 plus the signal number.
-    Exited(i32),
-    /// An inspection session has started.
-    Frozen(InspectSnapshotInfo),
-    /// If `present`, the payload is the requested bytes.
-    Memory {
-        present: bool,
-    },
-    /// A guest physical address.
-    Page(Option<u64>),
 }
 
 /// A completed change of a workload's runner. The digests are equal if it already had that runner.

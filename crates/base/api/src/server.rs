@@ -1,7 +1,8 @@
 //! Serves the requests to a replica or a gateway on a Unix socket.
 
 use crate::error::{Error, ErrorCode};
-use crate::request::{Request, Response};
+use crate::request::Request;
+use crate::response::Response;
 use crate::wire;
 use pollux_trust::ConnectionLimit;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -69,8 +70,16 @@ fn respond(
         }
         Err(error) => return Err(error),
     };
-    let response = result.unwrap_or_else(|error| Some(Response::Error(error)));
-    response.map_or(Ok(()), |response| wire::send(stream, &response, &[]))
+    send_result(stream, result)
+}
+
+/// Sends what a handler has returned.
+pub fn send_result(writer: impl io::Write, result: HandlerResult) -> io::Result<()> {
+    match result {
+        Ok(Some(response)) => response.send(writer),
+        Ok(None) => Ok(()),
+        Err(error) => wire::send_error(writer, error),
+    }
 }
 
 /// A reader with one deadline for all reads, so that a client cannot occupy a thread by trickling bytes.
@@ -92,7 +101,7 @@ mod tests {
 
     fn start_server() -> (tempfile::TempDir, Server) {
         let directory = tempfile::tempdir().unwrap();
-        let server = serve(&directory.path().join("s"), |_, _| Ok(Some(Response::Ok))).unwrap();
+        let server = serve(&directory.path().join("s"), |_, _| Ok(Some(Response::done()))).unwrap();
         (directory, server)
     }
 
@@ -101,8 +110,8 @@ mod tests {
         let (_directory, server) = start_server();
         let mut stream = UnixStream::connect(&server.0).unwrap();
         writeln!(stream, "garbage").unwrap();
-        let (response, _) = wire::receive(&mut BufReader::new(stream)).unwrap();
-        assert!(matches!(response, Response::Error(Error { code: ErrorCode::InvalidRequest, .. })));
+        let response = wire::receive_response::<()>(&mut BufReader::new(stream)).unwrap();
+        assert_eq!(response.unwrap_err().code, ErrorCode::InvalidRequest);
     }
 
     #[test]
@@ -113,7 +122,7 @@ mod tests {
         drop(idle_clients);
         let endpoint = Endpoint::new(&server.0);
         let started = Instant::now();
-        while endpoint.call(&Request::Get).is_err() {
+        while endpoint.call(&Request::Stop { timeout: None }).is_err() {
             assert!(started.elapsed() < Duration::from_secs(20));
         }
     }

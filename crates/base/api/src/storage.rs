@@ -1,9 +1,8 @@
 //! Requests for the files that a host keeps for a workload, which its daemon serves without a replica.
 //!
-//! A file travels in a session as [`Response::Chunk`]s and one [`Response::EndOfFile`], in either direction. Its holes
-//! are not sent.
+//! A file travels in a session as [`FilePart`]s, in either direction. Its holes are not sent.
 
-use crate::{Error, Response, SnapshotIndex, wire};
+use crate::{Error, FilePart, Returns, SnapshotIndex, wire};
 use pollux_cluster::HostName;
 use rustix::fs::{SeekFrom, seek};
 use serde::{Deserialize, Serialize};
@@ -19,11 +18,15 @@ pub const CHUNK_BYTES: u64 = 1 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum StorageRequest {
-    /// Deletes the disks in `set-aside/NAME@TIME`. Returns [`Response::Ok`].
+    /// Deletes the disks in `set-aside/NAME@TIME`.
     RemoveSetAside { host: HostName, time_ms: u64 },
-    /// Returns [`Response::History`], with paths relative to the host's history directory.
-    ListHistory { host: HostName },
-    /// Returns [`Response::Attached`], and then a recording or a file of a snapshot.
+    /// Lists the history, with paths relative to the host's history directory.
+    ListHistory {
+        host: HostName,
+        #[serde(skip)]
+        returns: Returns<HistoryListing>,
+    },
+    /// Starts a session with a recording or a file of a snapshot.
     ReadHistory { host: HostName, path: String },
 }
 
@@ -64,20 +67,19 @@ pub fn send_file(file: &File, mut to: impl Write, check: impl Fn() -> io::Result
         for offset in (start..position).step_by(CHUNK_BYTES as usize) {
             let mut chunk = vec![0; CHUNK_BYTES.min(position - offset) as usize];
             file.read_exact_at(&mut chunk, offset).and_then(|()| check())?;
-            wire::send(&mut to, &Response::Chunk { offset }, &chunk)?;
+            wire::send(&mut to, &FilePart::Chunk { offset }, &chunk)?;
         }
     }
-    check().and_then(|()| wire::send(to, &Response::EndOfFile { bytes }, &[]))
+    check().and_then(|()| wire::send(to, &FilePart::End { bytes }, &[]))
 }
 
 /// Fills the empty `file` from the messages that `next` returns. Fails unless the transfer is complete.
-pub fn receive_file(file: &File, mut next: impl FnMut() -> Result<(Response, Vec<u8>), Error>) -> Result<(), Error> {
+pub fn receive_file(file: &File, mut next: impl FnMut() -> Result<(FilePart, Vec<u8>), Error>) -> Result<(), Error> {
     let write_error = |error: io::Error| Error::without_hint(&error);
     loop {
         match next()? {
-            (Response::Chunk { offset }, chunk) => file.write_all_at(&chunk, offset).map_err(write_error)?,
-            (Response::EndOfFile { bytes }, _) => return file.set_len(bytes).map_err(write_error),
-            (other, _) => return Err(other.into_unexpected_error()),
+            (FilePart::Chunk { offset }, chunk) => file.write_all_at(&chunk, offset).map_err(write_error)?,
+            (FilePart::End { bytes }, _) => return file.set_len(bytes).map_err(write_error),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Carries bytes of unknown length in a session, as consecutive [`Response::Chunk`]s and one [`Response::EndOfFile`].
+//! Carries bytes of unknown length in a session, as consecutive [`FilePart`]s.
 //!
 //! Invariant: the reader sees the end of the bytes only if the writer has finished. A writer that fails, or whose
 //! connection is lost, causes an error. The content need not show that: a tar archive can end after any entry.
 
-use crate::{Error, Response, wire};
+use crate::{Error, ErrorCode, FilePart, wire};
 use std::io::{self, Cursor, Read, Write};
 
 /// The size in bytes at which a chunk is sent.
@@ -28,7 +28,7 @@ impl<W: Write> ChunkWriter<W> {
     /// Fails if the remaining bytes or the end marker cannot be written.
     pub fn finish(mut self) -> io::Result<()> {
         self.flush()?;
-        wire::send(self.to, &Response::EndOfFile { bytes: self.sent_bytes }, &[])
+        wire::send(self.to, &FilePart::End { bytes: self.sent_bytes }, &[])
     }
 }
 
@@ -43,7 +43,7 @@ impl<W: Write> Write for ChunkWriter<W> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        wire::send(&mut self.to, &Response::Chunk { offset: self.sent_bytes }, &self.unsent)?;
+        wire::send(&mut self.to, &FilePart::Chunk { offset: self.sent_bytes }, &self.unsent)?;
         self.sent_bytes += self.unsent.len() as u64;
         self.unsent.clear();
         Ok(())
@@ -59,7 +59,7 @@ pub struct ChunkReader<F> {
     is_complete: bool,
 }
 
-impl<F: FnMut() -> Result<(Response, Vec<u8>), Error>> ChunkReader<F> {
+impl<F: FnMut() -> Result<(FilePart, Vec<u8>), Error>> ChunkReader<F> {
     /// Reads the messages that `next` returns.
     pub fn new(next: F) -> Self {
         Self { next, chunk: Cursor::default(), received_bytes: 0, is_complete: false }
@@ -73,19 +73,21 @@ impl<F: FnMut() -> Result<(Response, Vec<u8>), Error>> ChunkReader<F> {
 
     fn receive(&mut self) -> Result<(), Error> {
         match (self.next)()? {
-            (Response::Chunk { offset }, chunk) if offset == self.received_bytes => {
+            (FilePart::Chunk { offset }, chunk) if offset == self.received_bytes => {
                 self.received_bytes += chunk.len() as u64;
                 self.chunk = Cursor::new(chunk);
             }
-            (Response::EndOfFile { bytes }, _) if bytes == self.received_bytes => self.is_complete = true,
-            (Response::Error(error), _) => return Err(error),
-            (other, _) => return Err(other.into_unexpected_error()),
+            (FilePart::End { bytes }, _) if bytes == self.received_bytes => self.is_complete = true,
+            (part, _) => {
+                let message = format!("cannot use {part:?} after {} bytes", self.received_bytes);
+                return Err(Error::new(ErrorCode::Failed, message));
+            }
         }
         Ok(())
     }
 }
 
-impl<F: FnMut() -> Result<(Response, Vec<u8>), Error>> Read for ChunkReader<F> {
+impl<F: FnMut() -> Result<(FilePart, Vec<u8>), Error>> Read for ChunkReader<F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while !self.is_complete && self.chunk.position() == self.chunk.get_ref().len() as u64 {
             self.receive().map_err(io::Error::other)?;

@@ -1,5 +1,6 @@
 //! The volumes of a cluster, and what a replica or a daemon reports about one.
 
+use crate::Returns;
 use crate::units::ByteSize;
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
@@ -44,18 +45,24 @@ pub struct VolumeEntry {
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeRequest {
     /// Returns the capacity and the space in use.
-    Usage,
+    #[schema(value_type = ())]
+    Usage(Returns<VolumeUsage>),
     /// Lists a path in the volume: the next part of the entries, after the name `after`.
-    List { path: String, after: Option<String> },
+    List {
+        path: String,
+        after: Option<String>,
+        #[serde(skip)]
+        returns: Returns<Vec<VolumeEntry>>,
+    },
     /// Sets the capacity in bytes, and returns once that is written.
     Resize { capacity: u64 },
-    /// Returns [`crate::Response::Attached`], and then copies the volume file as of one instant, in
-    /// [`crate::Response::Frame`]s.
+    /// Starts a session that copies the volume file as of one instant. Each message is `()`, with a frame of a resync as
+    /// its payload.
     Read,
-    /// Returns [`crate::Response::Attached`], and then a tar archive of `path` as of one instant. If that is no
+    /// Starts a session with a tar archive of `path` as of one instant, in [`crate::FilePart`]s. If that is no
     /// directory, its entry gets the name `file_name`. A replica does not serve this.
     Export { path: String, file_name: Option<String> },
-    /// Returns [`crate::Response::Attached`], receives a volume file, and returns [`crate::Response::Ok`] once that has
+    /// Starts a session that receives a volume file in [`crate::FilePart`]s, and sends `()` once that has
     /// replaced the content. No workload may run with the volume.
     Replace,
     /// Like `Replace`, with a tar archive of the files. Without a `capacity` in bytes, a volume with a size keeps it.

@@ -54,7 +54,7 @@ impl Service {
         match self {
             Self::Replication => b"pollux-link/2",
             Self::GatewayLink => b"pollux-gateway/2",
-            Self::Daemon => b"pollux-orders/2",
+            Self::Daemon => b"pollux-orders/3",
             Self::Witness => b"pollux-claims/2",
         }
     }

@@ -22,8 +22,8 @@ use exec::ExecSessions;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::spec::{Console, MachineKind, Signal, Strategy};
 use pollux_api::{
-    DesiredState, Diagnosis, Error, ErrorCode, ExitReason, JoinProgress, ProtectionState, ReplicaRequest,
-    ReplicaStatus, Request, Response, Role, Spec, State, StreamRequest, WorkloadInfo, wire,
+    DesiredState, Diagnosis, Error, ErrorCode, ExecEvent, ExitReason, JoinProgress, ProtectionState, ReplicaRequest,
+    ReplicaStatus, Request, Response, Role, Spec, State, StreamRequest, WatchEvent, WorkloadInfo, wire,
 };
 use pollux_arbiter::Secret;
 use pollux_io::console_clients::ConsoleClients;
@@ -75,9 +75,9 @@ pub(crate) struct RequestHandler {
 impl RequestHandler {
     pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
-            Request::Get => Ok(Some(Response::Workload(Box::new(self.info())))),
+            Request::Get(returns) => returns.respond(&self.info()).map(Some),
             Request::Stop { timeout } => {
-                self.stop(timeout.unwrap_or(self.status.spec().stop_timeout).0).map(|()| Some(Response::Ok))
+                self.stop(timeout.unwrap_or(self.status.spec().stop_timeout).0).map(|()| Some(Response::done()))
             }
             Request::Replica {
                 request:
@@ -85,7 +85,7 @@ impl RequestHandler {
                     | ReplicaRequest::Logs { .. }
                     | ReplicaRequest::Exec(_)
                     | ReplicaRequest::TransferFiles(_)
-                    | ReplicaRequest::Unsupported),
+                    | ReplicaRequest::Unsupported(_)),
                 ..
             } => {
                 let _session =
@@ -99,13 +99,13 @@ impl RequestHandler {
 
     fn serve(&self, request: ReplicaRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
-            ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.report_status())))),
-            ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
+            ReplicaRequest::Status(returns) => return returns.respond(&self.report_status()).map(Some),
+            ReplicaRequest::Spec(returns) => return returns.respond(&self.status.spec()).map(Some),
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
             ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request, connection),
-            ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
-            ReplicaRequest::UpgradeRunner { runner, is_checked } => {
-                return self.upgrade_runner(runner.as_deref(), is_checked).map(Some);
+            ReplicaRequest::VerifyDisks(returns) => return returns.respond(&self.verify_disks()?).map(Some),
+            ReplicaRequest::UpgradeRunner { runner, is_checked, returns } => {
+                return returns.respond(&self.upgrade_runner(runner.as_deref(), is_checked)?).map(Some);
             }
             ReplicaRequest::Inspect => return self.inspect.serve(Purpose::Copy, connection),
             ReplicaRequest::Observe { at_exit: false } => return self.inspect.serve(Purpose::Observe, connection),
@@ -121,7 +121,7 @@ impl RequestHandler {
                 return agent.transfer_files(container, exec, connection);
             }
             ReplicaRequest::Signal { signal, container } => self.signal(signal, container.as_deref()),
-            ReplicaRequest::Unsupported => {
+            ReplicaRequest::Unsupported(_) => {
                 return self.require_exec_agent("list the syscalls of")?.list_unsupported(connection);
             }
             ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
@@ -175,7 +175,7 @@ impl RequestHandler {
                 Ok(())
             }
         }
-        .map(|()| Some(Response::Ok))
+        .map(|()| Some(Response::done()))
     }
 
     fn error(&self, code: ErrorCode, verb: &str, cause: &str) -> Error {
@@ -297,6 +297,9 @@ impl RequestHandler {
 
     /// Notifies the client of each change of the status, until it disconnects.
     fn watch(&self, stream: &UnixStream) -> HandlerResult {
+        if wire::send(stream, &(), &[]).is_err() {
+            return Ok(None);
+        }
         let mut sent = None;
         let mut sent_at = Instant::now();
         let mut changed_at = Instant::now();
@@ -305,7 +308,8 @@ impl RequestHandler {
             let is_due = sent_at.elapsed() >= WATCH_KEEPALIVE_INTERVAL;
             let has_changed = sent.as_ref() != Some(&summary) || is_due && summary.join.is_some();
             if has_changed || is_due {
-                if wire::send(stream, if has_changed { &Response::Changed } else { &Response::Ok }, &[]).is_err() {
+                let event = if has_changed { WatchEvent::Changed } else { WatchEvent::Unchanged };
+                if wire::send(stream, &event, &[]).is_err() {
                     return Ok(None);
                 }
                 sent = Some(summary);
@@ -478,14 +482,14 @@ impl RequestHandler {
         self.send(Event::Strategy(to_protocol(strategy)))
     }
 
-    fn verify_disks(&self) -> Result<Response, Error> {
+    fn verify_disks(&self) -> Result<Vec<pollux_api::DiskReport>, Error> {
         let verb = "compare the disks of";
         self.require_backup(verb)?;
         self.require_executing(verb)?;
         let backups = self.status.backups();
         let has_backups = || self.role() == Role::Primary && self.status.backups().starts_with(&backups);
         let reports = self.verifier.verify(&self.events, &backups, has_backups);
-        reports.map(Response::Disks).map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
+        reports.map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
     }
 
     fn require_exec_agent(&self, verb: &str) -> Result<&ExecSessions, Error> {
@@ -506,8 +510,8 @@ impl RequestHandler {
         let io_error = |error: std::io::Error| self.error(ErrorCode::Failed, verb, &error.to_string());
         let stream = *connection.get_ref();
         let writer = stream.try_clone().map_err(io_error)?;
-        writer.set_write_timeout(None).and_then(|()| wire::send(stream, &Response::Attached, &[])).map_err(io_error)?;
-        let send_output = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
+        writer.set_write_timeout(None).and_then(|()| wire::send(stream, &(), &[])).map_err(io_error)?;
+        let send_output = move |bytes: &[u8]| wire::send(&writer, &ExecEvent::Stdout, bytes).is_ok();
         let _subscription = self.console_clients.subscribe(send_output).map_err(io_error)?;
         while let Ok((StreamRequest::Stdin, bytes)) = wire::receive(connection) {
             if self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow, bail, ensure};
 use pollux_api::{
-    Connection, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, WorkloadClient,
+    Connection, ExecEvent, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, STDIN_WINDOW, StreamRequest, WorkloadClient,
 };
 use pollux_libos::exec_agent::{MessageDecoder, encode_message};
 use pollux_libos::file_transfer::{FileEntry, FileRequest, FileResponse};
@@ -38,10 +38,7 @@ impl FileSession {
     pub fn open(workload: &WorkloadClient, container: Option<String>, user: &str) -> Result<Self> {
         let request =
             ExecRequest { user: Some(user.into()), workdir: Some("/".into()), container, ..ExecRequest::default() };
-        let connection = match workload.open(ReplicaRequest::TransferFiles(request))? {
-            (Response::Attached, connection) => connection,
-            (other, _) => return Err(other.into_unexpected_error().into()),
-        };
+        let connection = workload.open(ReplicaRequest::TransferFiles(request))?;
         connection.stream().set_read_timeout(None)?;
         Ok(Self { connection, unsent: Vec::new(), window: STDIN_WINDOW, responses: MessageDecoder::default() })
     }
@@ -55,10 +52,10 @@ impl FileSession {
     /// Receives one message of the session.
     fn poll(&mut self) -> Result<()> {
         match self.connection.receive()? {
-            (Response::Stdout, bytes) => self.responses.push(&bytes),
-            (Response::StdinConsumed(bytes), _) => self.window = self.window.saturating_add(bytes as usize),
-            (Response::Exited(status), _) => bail!("the copy has ended with status {status}"),
-            (other, _) => return Err(other.into_unexpected_error().into()),
+            (ExecEvent::Stdout, bytes) => self.responses.push(&bytes),
+            (ExecEvent::StdinConsumed(bytes), _) => self.window = self.window.saturating_add(bytes as usize),
+            (ExecEvent::Exited(status), _) => bail!("the copy has ended with status {status}"),
+            (ExecEvent::Stderr, bytes) => bail!("the copy has failed: {:?}", String::from_utf8_lossy(&bytes)),
         }
         Ok(())
     }

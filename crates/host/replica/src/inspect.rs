@@ -28,7 +28,7 @@ use crate::machine::AnyMachine;
 use crate::memory;
 use age::{Age, BackupProgress};
 use pollux_api::server::HandlerResult;
-use pollux_api::{Error, ErrorCode, InspectSnapshotInfo, Response, StreamRequest, wire};
+use pollux_api::{Error, ErrorCode, InspectSnapshotInfo, StreamRequest, wire};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_machine::{CowSnapshot, Inspect};
@@ -432,24 +432,26 @@ impl InspectSessions {
         let _ = self.sessions.send(InspectSession { purpose, requests, replies });
         let stream = *connection.get_ref();
         let _ = stream.set_read_timeout(Some(MAX_SESSION_DURATION));
+        if wire::send(stream, &(), &[]).is_err() {
+            return Ok(None);
+        }
         let mut is_waiting = purpose == Purpose::AwaitExit;
         while self.events.send(Event::Wakeup).is_ok() {
-            if is_waiting && wire::send(stream, &Response::Ok, &[]).is_err() {
+            if is_waiting && wire::send(stream, &None::<InspectSnapshotInfo>, &[]).is_err() {
                 break;
             }
             // Another observer may hold the snapshot for a full session first.
             let timeout = if is_waiting { KEEPALIVE_INTERVAL } else { MAX_SESSION_DURATION * 2 };
-            let (response, payload) = match responses.recv_timeout(timeout) {
+            let sent = match responses.recv_timeout(timeout) {
                 Err(RecvTimeoutError::Timeout) if is_waiting => continue,
-                Ok(Reply::SnapshotStarted(state)) => (Response::Frozen(state), Vec::new()),
-                Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
-                Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
+                Ok(Reply::SnapshotStarted(state)) => wire::send(stream, &state, &[]),
+                Ok(Reply::Bytes(bytes)) => wire::send(stream, &bytes.is_some(), &bytes.unwrap_or_default()),
+                Ok(Reply::Page(page)) => wire::send(stream, &page, &[]),
                 Ok(Reply::Ended(cause)) => return Err(end_error(cause)),
                 Err(RecvTimeoutError::Timeout) => return Err(end_error(EndCause::Busy)),
                 Err(RecvTimeoutError::Disconnected) => return Err(end_error(EndCause::Closed)),
             };
-            let Ok((request, _)) = wire::send(stream, &response, &payload).and_then(|()| wire::receive(connection))
-            else {
+            let Ok((request, _)) = sent.and_then(|()| wire::receive(connection)) else {
                 break;
             };
             is_waiting = false;

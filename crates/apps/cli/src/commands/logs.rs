@@ -10,7 +10,7 @@ use anyhow::Result;
 use clap::Args;
 use pollux_api::spec::{Machine, MachineKind};
 use pollux_api::{
-    Connection, Error, ErrorCode, HostName, OutputHeader, OutputStream, ReplicaRequest, Response, Run, State,
+    Connection, Error, ErrorCode, HostName, LogEvent, LogStart, OutputHeader, OutputStream, ReplicaRequest, Run, State,
     WorkloadClient, WorkloadInfo,
 };
 use std::collections::VecDeque;
@@ -150,10 +150,8 @@ struct LogSession {
 
 impl LogSession {
     fn start(mut connection: Connection) -> Result<Self, Error> {
-        match connection.receive()?.0 {
-            Response::LogStart { end, run } => Ok(Self { connection, end, run }),
-            other => Err(other.into_unexpected_error()),
-        }
+        let (LogStart { end, run }, _) = connection.receive()?;
+        Ok(Self { connection, end, run })
     }
 }
 
@@ -223,7 +221,7 @@ impl LogReader<'_> {
         if is_over && info.runs.is_empty() {
             // The messages of the replica say why the workload has never run.
             let session =
-                LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false, container: None })?.1)?;
+                LogSession::start(self.workload.open(ReplicaRequest::Logs { follow: false, container: None })?)?;
             self.read_session(session)?;
         }
         Ok(is_over)
@@ -253,7 +251,7 @@ impl LogReader<'_> {
     fn read_current_run(&mut self, info: &WorkloadInfo) -> Result<bool> {
         let follow = self.follows();
         let container = self.lines.options.container.clone();
-        let (_, connection) = self.workload.open(ReplicaRequest::Logs { follow, container })?;
+        let connection = self.workload.open(ReplicaRequest::Logs { follow, container })?;
         let _watch = PrimaryWatch::start(&self.workload, Some(info.clone()), &connection)?;
         let session = LogSession::start(connection)?;
         // The run may have ended, and another may have started, since `info` was read.
@@ -282,11 +280,7 @@ impl LogReader<'_> {
                 let remaining = self.lines.options.until.map(|until| until.remaining().unwrap_or(POLL_INTERVAL));
                 session.connection.stream().set_read_timeout(remaining)?;
             }
-            let (header, bytes) = match session.connection.receive()? {
-                (Response::Log(header), bytes) => (header, bytes),
-                (Response::Exited(_), _) => return Ok(()),
-                (other, _) => return Err(other.into_unexpected_error().into()),
-            };
+            let (LogEvent::Part(header), bytes) = session.connection.receive()? else { return Ok(()) };
             if header.offset > self.offset && self.offset > 0 {
                 self.lines.end_lines()?;
                 let lost = header.offset - self.offset;

@@ -5,7 +5,7 @@ use crate::global::GlobalArgs;
 use crate::output::or_dash;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
-use pollux_api::{Error, ErrorCode, ReplicaRequest, Response, RunnerUpgrade};
+use pollux_api::{Error, ErrorCode, ReplicaRequest, RunnerUpgrade};
 use pollux_io::files::{read_chunks, read_file};
 use pollux_native::RunnerExtractor;
 use pollux_native::runner::{MAX_RUNNER_BYTES, Runner, RunnerStore};
@@ -87,10 +87,7 @@ pub fn run(command: &RunnerCommand, global: &GlobalArgs) -> Result<()> {
 
 fn upgrade(name: &str, runner: Option<String>, global: &GlobalArgs) -> Result<()> {
     let workload = global.client().workload(name)?.with_timeout(None);
-    let upgrade = match workload.call(ReplicaRequest::UpgradeRunner { runner, is_checked: false })? {
-        Response::RunnerUpgrade(upgrade) => upgrade,
-        other => return Err(other.into_unexpected_error().into()),
-    };
+    let upgrade = workload.query(|returns| ReplicaRequest::UpgradeRunner { runner, is_checked: false, returns })?;
     let RunnerUpgrade { from, to, pause_ns } = &upgrade;
     let text = match from == to {
         true => format!("{name} already has runner {to:.12}"),

@@ -7,7 +7,7 @@ use crate::spec_args::expand_env;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{
-    Connection, Error, ErrorCode, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest,
+    Connection, Error, ErrorCode, ExecEvent, ExecRequest, MAX_STDIN_BYTES, ReplicaRequest, STDIN_WINDOW, StreamRequest,
     WindowSize, wire,
 };
 use pollux_io::console::RawTerminal;
@@ -77,10 +77,7 @@ impl Sender {
 
 fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<(Connection, PrimaryWatch)> {
     let workload = global.workload(name)?;
-    let connection = match workload.open(request)? {
-        (Response::Attached, connection) => connection,
-        (other, _) => return Err(other.into_unexpected_error().into()),
-    };
+    let connection = workload.open(request)?;
     connection.stream().set_read_timeout(None)?;
     let watch = PrimaryWatch::start(&workload, None, &connection)?;
     Ok((connection, watch))
@@ -91,14 +88,14 @@ fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Res
 fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u64)) -> Result<Option<i32>> {
     loop {
         let (stream, bytes) = match connection.receive() {
-            Ok((Response::Stdout, bytes)) => ("stdout", bytes),
-            Ok((Response::Stderr, bytes)) => ("stderr", bytes),
-            Ok((Response::StdinConsumed(bytes), _)) => {
+            Ok((ExecEvent::Stdout, bytes)) => ("stdout", bytes),
+            Ok((ExecEvent::Stderr, bytes)) => ("stderr", bytes),
+            Ok((ExecEvent::StdinConsumed(bytes), _)) => {
                 on_consumed(bytes);
                 continue;
             }
-            Ok((Response::Exited(status), _)) => return Ok(Some(status)),
-            Ok((other, _)) => return Err(other.into_unexpected_error().into()),
+            Ok((ExecEvent::Exited(status), _)) => return Ok(Some(status)),
+
             Err(error) if error.code == ErrorCode::Unreachable => return Ok(None),
             Err(error) => return Err(error.into()),
         };

@@ -8,8 +8,8 @@ use anyhow::Result;
 use clap::Args;
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Role, RolloutState, Run, State, StoreFault,
-    UnsupportedSyscall, WorkloadClient, WorkloadInfo,
+    ExitReason, Health, ReplicaRequest, ReplicaStatus, Role, RolloutState, Run, State, StoreFault, UnsupportedSyscall,
+    WorkloadClient, WorkloadInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
@@ -73,9 +73,9 @@ pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
     let replica = workload.status().ok();
     let closed_ports = if replica.is_some() { find_closed_ports(&workload, &info) } else { Vec::new() };
     // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
-    let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
-        Some(Ok(Response::Unsupported(syscalls))) => syscalls,
-        _ => Vec::new(),
+    let unsupported = match replica {
+        Some(_) => workload.with_timeout(TIMEOUT).query(ReplicaRequest::Unsupported).unwrap_or_default(),
+        None => Vec::new(),
     };
     let detail = WorkloadDetail { info: info.redacted(), replica, unsupported, closed_ports };
     global.print(&detail, describe(&detail).join("\n"))?;

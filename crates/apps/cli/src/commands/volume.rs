@@ -14,7 +14,7 @@ use objects::{CreateArgs, ListArgs, PruneArgs, RemoveArgs};
 use pollux_api::spec::Machine;
 use pollux_api::{
     ByteSize, ChunkReader, ChunkWriter, Connection, DaemonClient, DiskReport, Error, ErrorCode, ReplicaRequest,
-    Response, Role, VolumeEntry, VolumeRequest, WorkloadClient,
+    Returns, Role, VolumeEntry, VolumeRequest, WorkloadClient,
 };
 use pollux_io::outfile::{self, Content};
 use pollux_replica::ErrorExt;
@@ -211,7 +211,7 @@ impl NewVolume {
             NewContent::Empty | NewContent::Directory(_) => VolumeRequest::Replace,
         };
         // The daemon refuses a volume that is in use before the user is asked.
-        let (_, connection) = daemon.open_volume(name, &request)?;
+        let connection = daemon.open_volume(name, &request)?;
         if !self.yes && !is_new {
             output::confirm(&format!("replace {text}"), "its files would be deleted")?;
         }
@@ -254,7 +254,7 @@ fn finish_upload(mut connection: Connection, sent: io::Result<()>) -> Result<()>
         Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => {}
         result => result?,
     }
-    connection.receive()?;
+    connection.receive::<()>()?;
     Ok(())
 }
 
@@ -262,7 +262,7 @@ fn finish_upload(mut connection: Connection, sent: io::Result<()>) -> Result<()>
 pub fn fill(name: &str, build: BuildFile<'_>, global: &GlobalArgs) -> Result<()> {
     let daemon = global.daemon()?.with_timeout(None);
     let capacity = kept_capacity(&daemon, name, None)?;
-    upload_file(daemon.open_volume(name, &VolumeRequest::Replace)?.1, capacity, build)
+    upload_file(daemon.open_volume(name, &VolumeRequest::Replace)?, capacity, build)
 }
 
 pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
@@ -328,10 +328,23 @@ fn find_machine(client: &WorkloadClient) -> Result<(Machine, bool), Error> {
 }
 
 impl RemoteVolume {
-    fn call(&self, request: VolumeRequest) -> Result<Response, Error> {
+    /// Sends `request`, and waits until it is done or its session has started.
+    fn open(&self, request: VolumeRequest) -> Result<Connection, Error> {
         match self {
-            Self::Named { daemon, name } => Ok(daemon.open_volume(name, &request)?.0),
-            Self::InReplica { client, slot } => client.call(ReplicaRequest::Volume { slot: *slot, request }),
+            Self::Named { daemon, name } => daemon.open_volume(name, &request),
+            Self::InReplica { client, slot } => client.open(ReplicaRequest::Volume { slot: *slot, request }),
+        }
+    }
+
+    fn query<T: serde::de::DeserializeOwned>(
+        &self,
+        request: impl FnOnce(Returns<T>) -> VolumeRequest,
+    ) -> Result<T, Error> {
+        match self {
+            Self::Named { daemon, name } => daemon.query_volume(name, request),
+            Self::InReplica { client, slot } => {
+                client.query(|returns| ReplicaRequest::Volume { slot: *slot, request: request(returns) })
+            }
         }
     }
 
@@ -360,11 +373,7 @@ impl RemoteVolume {
     ) -> Result<T> {
         let temporary = temporary_directory(directory)?;
         let file = temporary.path().join("volume.img");
-        let request = VolumeRequest::Read;
-        let (_, mut connection) = match self {
-            Self::Named { daemon, name } => daemon.open_volume(name, &request)?,
-            Self::InReplica { client, slot } => client.open(ReplicaRequest::Volume { slot: *slot, request })?,
-        };
+        let mut connection = self.open(VolumeRequest::Read)?;
         let stream = connection.stream().try_clone()?;
         session::receive(&file, None, || receive_unless_cancelled(&mut connection, cancel), &stream)?;
         read(&file).map_err(|error| match error {
@@ -377,7 +386,10 @@ impl RemoteVolume {
     }
 }
 
-fn receive_unless_cancelled(connection: &mut Connection, cancel: &Cancellation) -> Result<(Response, Vec<u8>), Error> {
+fn receive_unless_cancelled<T: serde::de::DeserializeOwned>(
+    connection: &mut Connection,
+    cancel: &Cancellation,
+) -> Result<(T, Vec<u8>), Error> {
     cancel.check().map_err(|error| Error::from_chain(error.as_ref()))?;
     connection.receive()
 }
@@ -498,10 +510,8 @@ impl<'a> Source<'a> {
             Location::Remote(volume) => {
                 let mut after = None;
                 loop {
-                    let entries = match volume.call(VolumeRequest::List { path: self.path.clone(), after })? {
-                        Response::Entries(entries) => entries,
-                        other => return Err(other.into_unexpected_error().into()),
-                    };
+                    let entries =
+                        volume.query(|returns| VolumeRequest::List { path: self.path.clone(), after, returns })?;
                     let Some(last) = entries.last() else { break };
                     after = Some(last.name.clone());
                     for entry in &entries {
@@ -566,7 +576,7 @@ impl<'a> Source<'a> {
         let Location::Remote(RemoteVolume::Named { daemon, name }) = &self.location else { return Ok(None) };
         let file_name = self.file_name().map(|name| name.to_string_lossy().into_owned());
         match daemon.open_volume(name, &VolumeRequest::Export { path: self.path.clone(), file_name }) {
-            Ok((_, connection)) => Ok(Some(connection)),
+            Ok(connection) => Ok(Some(connection)),
             // The daemon first copies a volume that is in use. The destination may have the space for that.
             Err(error) if error.code == ErrorCode::NoSpace => Ok(None),
             Err(error) => Err(error.into()),
@@ -582,7 +592,7 @@ impl<'a> Source<'a> {
         self.require_root()?;
         match &self.location {
             Location::File(file) => volume::resize(file, size.0)?,
-            Location::Remote(volume) => _ = volume.call(VolumeRequest::Resize { capacity: size.0 })?,
+            Location::Remote(volume) => _ = volume.open(VolumeRequest::Resize { capacity: size.0 })?,
         }
         global.print_message(format_args!("resized {} to {size}", self.text))
     }
@@ -620,10 +630,7 @@ fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
 /// Compares the disk `only_slot` of the workload `name` on its replicas, or else all its disks.
 fn compare_replicas(name: &str, only_slot: Option<u8>, global: &GlobalArgs) -> Result<u8> {
     // Reading large disks can take arbitrarily long.
-    let mut disks = match global.workload(name)?.with_timeout(None).call(ReplicaRequest::VerifyDisks)? {
-        Response::Disks(disks) => disks,
-        other => return Err(other.into_unexpected_error().into()),
-    };
+    let mut disks = global.workload(name)?.with_timeout(None).query(ReplicaRequest::VerifyDisks)?;
     disks.retain(|disk| only_slot.is_none_or(|slot| disk.slot == slot));
     let mut lines = Vec::new();
     for DiskReport { slot, image, bytes, differs_at, differs_on, damaged_files } in &disks {

@@ -285,7 +285,7 @@ fn replica_buffers_no_message_from_a_reader_of_its_log() {
     api.run_service("");
     let workload = api.cluster.client(0).workload("vm").expect("find the workload");
     let request = pollux_api::ReplicaRequest::Logs { follow: true, container: None };
-    let (_, connection) = workload.open(request).expect("open the log");
+    let connection = workload.open(request).expect("open the log");
     let mut session = connection.stream();
     session.set_read_timeout(Some(TIMEOUT)).expect("set the timeout");
     session.write_all(b"{").expect("start a message");

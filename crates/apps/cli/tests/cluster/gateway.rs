@@ -3,7 +3,7 @@
 use crate::common::cluster::{Cluster, signal_process};
 use crate::common::{ErrorCode, Signal, TIMEOUT, eventually, free_port, path_in};
 use pollux_api::spec::MachineKind;
-use pollux_api::{Endpoint, GatewayStatus, Request, Response};
+use pollux_api::{Endpoint, GatewayStatus, Request};
 use pollux_daemon::HostDir;
 use pollux_testbed::LocalCluster;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -96,10 +96,7 @@ pub fn primary_of(cluster: &Cluster, name: &str) -> usize {
 }
 
 fn gateway(cluster: &Cluster, host: usize) -> Option<GatewayStatus> {
-    match Endpoint::new(&cluster.host_dir(host).join("network/gateway.sock")).call(&Request::GatewayStatus) {
-        Ok(Response::Gateway(status)) => Some(status),
-        _ => None,
-    }
+    Endpoint::new(&cluster.host_dir(host).join("network/gateway.sock")).query(Request::GatewayStatus).ok()
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use super::gateway::{Session, primary_of, run_service};
 use crate::common::cluster::{Cluster, signal_process};
 use crate::common::{Signal, eventually, free_port, path_in, release_binary};
-use pollux_api::{Endpoint, Request, Response};
+use pollux_api::{Endpoint, Request};
 use pollux_testbed::{Layout, StoreKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -102,10 +102,7 @@ impl Installation {
     fn restart_gateways(&self) {
         for host in self.cluster.hosts().filter(|host| *host != CLIENT_HOST) {
             let gateway = Endpoint::new(&self.cluster.host_dir(host).join("network/gateway.sock"));
-            let status = || match gateway.call(&Request::GatewayStatus) {
-                Ok(Response::Gateway(status)) => Some(status),
-                _ => None,
-            };
+            let status = || gateway.query(Request::GatewayStatus).ok();
             let old = eventually("the gateway responds", status).pid;
             signal_process(old, Signal::KILL);
             eventually("a new gateway has its links", || status().filter(|new| new.pid != old && new.links.len() >= 2));

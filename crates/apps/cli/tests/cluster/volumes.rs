@@ -135,18 +135,18 @@ fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
     let mut bytes = std::fs::read(&damaged).unwrap();
     bytes.chunks_mut(4096).find(|block| **block == [7; 4096]).unwrap()[0] = 0;
     std::fs::write(&damaged, bytes).unwrap();
-    let mut connection = replace().unwrap().1;
+    let mut connection = replace().unwrap();
     pollux_api::send_file(&std::fs::File::open(damaged).unwrap(), connection.stream(), || Ok(())).unwrap();
-    assert_eq!(connection.receive().unwrap_err().code, ErrorCode::DiskError);
+    assert_eq!(connection.receive::<()>().unwrap_err().code, ErrorCode::DiskError);
     run(&format!("volume create {empty}"));
     let uploads =
-        [(&archive, ErrorCode::DiskError), (&empty, ErrorCode::WrongState)].map(|it| (it, replace().unwrap().1));
+        [(&archive, ErrorCode::DiskError), (&empty, ErrorCode::WrongState)].map(|it| (it, replace().unwrap()));
     run("start vm");
     cluster.run_ok(0, &["exec", "vm", "/bin/sh", "-c", "echo mistake > /data/mistake"]);
     run("stop vm");
     for ((path, code), mut connection) in uploads {
         pollux_api::send_file(&std::fs::File::open(path).unwrap(), connection.stream(), || Ok(())).unwrap();
-        assert_eq!(connection.receive().unwrap_err().code, code);
+        assert_eq!(connection.receive::<()>().unwrap_err().code, code);
     }
     run("volume ls @vm:/data/n");
 

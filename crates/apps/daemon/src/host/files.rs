@@ -9,7 +9,7 @@ use crate::host::process::{ReplicaProcess, run_log_name};
 use crate::host::remote;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, WorkloadRecord};
-use pollux_api::{Error, Request, Response};
+use pollux_api::{Error, Request};
 use pollux_cluster::{Attachment, DiskCopy, Lineage, SetAsideCopy, WorkloadName};
 use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
@@ -19,7 +19,7 @@ use pollux_storage::image::DiskImage;
 use pollux_storage::{label, undo};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -481,9 +481,9 @@ pub(crate) fn request(
     file: &Path,
     bytes: u64,
 ) -> io::Result<impl Read + use<>> {
-    let request = Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned() };
-    let mut reader = BufReader::new(remote::send(dir, from, &request)?);
-    if remote::receive(&mut reader)? != (Response::File { bytes }) {
+    let request = |returns| Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned(), returns };
+    let (size, reader) = remote::query(dir, from, request)?;
+    if size != bytes {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("the file on {from} has another size")));
     }
     Ok(reader.take(bytes))

@@ -3,12 +3,12 @@
 use crate::host::config::HostDir;
 use crate::host::{remote, store_access};
 use crate::store::records::{self, Store};
-use pollux_api::{Error, Membership, Request, Response};
+use pollux_api::{Error, Membership, Request};
 use pollux_arbiter::Location;
 use pollux_cluster::{Host, HostName};
 use pollux_replica::ErrorExt;
 use pollux_trust::{Peer, PublicKey, Role, Trust, TrustError};
-use std::io::{self, BufReader};
+use std::io::{self};
 use std::time::{Duration, Instant};
 
 /// How often the store is checked for a new host's record.
@@ -57,11 +57,7 @@ fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> 
 pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<(HostName, Location)> {
     let mut last_error = io::Error::other("the token contains no address");
     for address in addresses {
-        let result = remote::send(dir, address, &Request::Membership).and_then(|stream| {
-            let membership = match remote::receive(&mut BufReader::new(stream))? {
-                Response::Membership(membership) => membership,
-                other => return Err(io::Error::other(other.into_unexpected_error())),
-            };
+        let result = remote::query(dir, address, Request::Membership).and_then(|(membership, _)| {
             dir.set_record_key(crate::store::record_key::RecordKey(membership.record_key))?;
             Ok((membership.name, store_access::install(dir, &membership.store)?))
         });

@@ -1,8 +1,9 @@
 //! Requests to the daemon of another host, over an authenticated stream.
 
 use crate::host::config::HostDir;
-use pollux_api::{Request, Response, wire};
+use pollux_api::{Request, Returns, wire};
 use pollux_trust::{Service, Stream};
+use serde::de::DeserializeOwned;
 
 use std::io::{self, BufReader};
 use std::net::ToSocketAddrs;
@@ -33,12 +34,19 @@ pub(crate) fn send(dir: &HostDir, address: &str, request: &Request) -> io::Resul
     Ok(stream)
 }
 
+/// Sends a request to the daemon at `address`. Returns its response, and a reader for what follows that.
+pub(crate) fn query<T: DeserializeOwned>(
+    dir: &HostDir,
+    address: &str,
+    request: impl FnOnce(Returns<T>) -> Request,
+) -> io::Result<(T, BufReader<Stream>)> {
+    let mut reader = BufReader::new(send(dir, address, &request(Returns::default()))?);
+    Ok((receive(&mut reader)?, reader))
+}
+
 /// Reads a response. An error response becomes `Err`.
-pub(crate) fn receive(reader: &mut BufReader<Stream>) -> io::Result<Response> {
-    match wire::receive(reader)?.0 {
-        Response::Error(error) => Err(io::Error::other(error)),
-        response => Ok(response),
-    }
+pub(crate) fn receive<T: DeserializeOwned>(reader: &mut BufReader<Stream>) -> io::Result<T> {
+    Ok(wire::receive_response(reader)?.map_err(io::Error::other)?.0)
 }
 
 /// Sets the timeout of reads and writes. Without one, TCP keep-alive detects a host that has lost power.

@@ -4,7 +4,7 @@
 
 use crate::host::config::HostDir;
 use crate::host::remote;
-use pollux_api::{CHUNK_BYTES, Error, ErrorCode, Request, Response, send_file, wire};
+use pollux_api::{CHUNK_BYTES, Error, ErrorCode, Request, send_file, wire};
 use pollux_cluster::{DiskFormat, Host, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
 use pollux_storage::commit;
@@ -140,14 +140,12 @@ impl Fetch {
         let stream = remote::send(&self.dir, &source.address, &request)?;
         let mut reader = BufReader::new(&stream);
         let mut next = || {
-            let message = check_cancelled(is_cancelled).and_then(|()| wire::receive(&mut reader));
-            message.map_err(|error| Error::from_chain(&error))
+            let message = check_cancelled(is_cancelled).and_then(|()| wire::receive_response(&mut reader));
+            message.map_err(|error| Error::from_chain(&error))?
         };
-        match next().map_err(io::Error::other)?.0 {
-            Response::Attached => session::receive(path, old.exists().then_some(&*old), next, &stream),
-            Response::Error(error) => Err(io::Error::other(error)),
-            other => Err(io::Error::other(other.into_unexpected_error())),
-        }
+        // The first message says that the session has started.
+        next().map_err(io::Error::other)?;
+        session::receive(path, old.exists().then_some(&*old), next, &stream)
     }
 }
 

@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    Error, ErrorCode, ReplicaRequest, ReplicaStatus, Response, SESSION_PROTOCOL, Side, StorageRequest,
+    Error, ErrorCode, LogEvent, LogStart, ReplicaRequest, ReplicaStatus, SESSION_PROTOCOL, Side, StorageRequest,
     UnsupportedSyscall,
 };
 use pollux_replica::ErrorExt;
@@ -47,11 +47,9 @@ async fn list_unsupported(
     State(app): State<App>,
     Path((name, side)): Path<(String, Side)>,
 ) -> Reply<Vec<UnsupportedSyscall>> {
-    let list =
-        app.run(move |handler| match handler.open(name, Destination::Replica(side, ReplicaRequest::Unsupported))?.0 {
-            Response::Unsupported(syscalls) => Ok(syscalls),
-            other => Err(other.into_unexpected_error()),
-        });
+    let list = app.run(move |handler| {
+        handler.query(name, |returns| Destination::Replica(side, ReplicaRequest::Unsupported(returns)))
+    });
     list.await.map(Json)
 }
 
@@ -107,8 +105,8 @@ async fn open_session(
     let upgrade = require_upgrade(&mut head)?;
     let detail = match &request {
         // An observer sends these every second.
-        ReplicaRequest::Status
-        | ReplicaRequest::Spec
+        ReplicaRequest::Status(_)
+        | ReplicaRequest::Spec(_)
         | ReplicaRequest::Findings { .. }
         | ReplicaRequest::Inspect
         | ReplicaRequest::Observe { .. } => Detail::Unchanged,
@@ -188,13 +186,16 @@ async fn get_logs(
     if let Some(upgrade) = take_upgrade(&mut head) {
         return start_session(app, (upgrade, head), name, destination);
     }
-    let mut connection = app.run(move |handler| Ok(handler.open(name, destination)?.1)).await?;
+    let mut connection = app.run(move |handler| handler.open(name, destination)).await?;
     let socket = connection.stream().set_read_timeout(None).and_then(|()| connection.stream().try_clone());
     let socket = ShutdownOnDrop(socket.map_err(|error| Error::from_chain(&error))?);
     let (sender, chunks) = tokio::sync::mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
-        while let Ok((response @ (Response::LogStart { .. } | Response::Log(_)), bytes)) = connection.receive() {
-            if matches!(response, Response::Log(_)) && sender.blocking_send(bytes).is_err() {
+        if connection.receive::<LogStart>().is_err() {
+            return;
+        }
+        while let Ok((LogEvent::Part(_), bytes)) = connection.receive() {
+            if sender.blocking_send(bytes).is_err() {
                 break;
             }
         }

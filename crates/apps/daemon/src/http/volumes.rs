@@ -84,7 +84,7 @@ async fn open_volume(
 ) -> Result<impl IntoResponse, ApiError> {
     let upgrade = require_upgrade(&mut head)?;
     let detail = match request {
-        VolumeRequest::Usage | VolumeRequest::List { .. } => Detail::Unchanged,
+        VolumeRequest::Usage(_) | VolumeRequest::List { .. } => Detail::Unchanged,
         _ => variant_name(&request),
     };
     let link = match head.extensions.get::<Peer>() {

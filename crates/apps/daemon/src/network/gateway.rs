@@ -9,7 +9,7 @@ use super::subnet::Subnet;
 use crate::host::config::{Config, HostDir};
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::shared_port::{self, SharedListener};
-use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, Response, wire};
+use pollux_api::{ConnectionGroup, Error, ErrorCode, GatewayStatus, HostConnections, Request, wire};
 use pollux_fs::FileVersion;
 use pollux_gateway::{Control, Remote, StopHandle, Switch};
 use pollux_replica::broker::Broker;
@@ -148,14 +148,14 @@ impl Gateway {
         let to_api_error = |error: io::Error| Error::from_chain(&error);
         match request {
             // The daemon sends this request after it has changed the plan.
-            Request::GatewayStatus => {
-                Ok(Some(Response::Gateway(self.reload().and_then(|()| self.status()).map_err(to_api_error)?)))
+            Request::GatewayStatus(returns) => {
+                returns.respond(&self.reload().and_then(|()| self.status()).map_err(to_api_error)?).map(Some)
             }
-            Request::GatewayConnections => {
-                Ok(Some(Response::Connections(self.reload().and_then(|()| self.connections()).map_err(to_api_error)?)))
+            Request::GatewayConnections(returns) => {
+                returns.respond(&self.reload().and_then(|()| self.connections()).map_err(to_api_error)?).map(Some)
             }
             Request::Dial { guest } => {
-                let on_accept = wire::encode(&Response::Attached, &[]).map_err(to_api_error)?;
+                let on_accept = wire::encode(&(), &[]).map_err(to_api_error)?;
                 self.control.connect(client.try_clone().map_err(to_api_error)?, *guest, on_accept);
                 Ok(None)
             }

@@ -31,7 +31,7 @@ use addresses::Addresses;
 use devices::Device;
 use plan::{API_SOCKET, PORT_SOCKET, Plan, Planner, floating_interface};
 use pollux_api::spec::InterfaceAddress;
-use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
+use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Spec, wire};
 use pollux_cluster::{ClusterView, HostFault, HostName, WorkloadName};
 use pollux_io::net::{Link, Uplink, UplinkMode};
 use serde::{Deserialize, Serialize};
@@ -298,9 +298,9 @@ pub fn dial_gateway(dir: &HostDir, guest: SocketAddrV4, timeout: Duration) -> io
     stream.set_write_timeout(Some(timeout))?;
     wire::send(&stream, &Request::Dial { guest }, &[])?;
     // The guest's bytes follow the response, and must stay in the socket.
-    match wire::receive(&mut BufReader::with_capacity(1, &stream)) {
-        Ok((Response::Attached, _)) => Ok(stream),
-        Ok((other, _)) => Err(io::Error::other(other.into_unexpected_error())),
+    match wire::receive_response(&mut BufReader::with_capacity(1, &stream)) {
+        Ok(Ok(((), _))) => Ok(stream),
+        Ok(Err(error)) => Err(io::Error::other(error)),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
         Err(_) => Err(io::ErrorKind::ConnectionRefused.into()),
     }

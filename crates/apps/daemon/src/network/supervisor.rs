@@ -5,7 +5,7 @@
 use super::ROUTE_TIMEOUT;
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
 use crate::host::config::HostDir;
-use pollux_api::{Endpoint, Error, GatewayStatus, HostConnections, Request, Response};
+use pollux_api::{Endpoint, Error, GatewayStatus, HostConnections, Request};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -31,10 +31,7 @@ const MAX_LOG_BYTES: u64 = 4 << 20;
 /// Requests the state of this host's gateway, which first applies a changed plan.
 pub(super) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
     let endpoint = Endpoint::new(&plan::path(dir, API_SOCKET)).with_timeout(Some(STATUS_TIMEOUT));
-    match endpoint.call(&Request::GatewayStatus)? {
-        Response::Gateway(status) => Ok(status),
-        other => Err(other.into_unexpected_error()),
-    }
+    endpoint.query(Request::GatewayStatus)
 }
 
 /// Requests the connections of this host's gateway. A host without a plan has none.
@@ -43,10 +40,7 @@ pub(crate) fn gateway_connections(dir: &HostDir) -> Result<HostConnections, Erro
         return Ok(HostConnections::default());
     }
     let endpoint = Endpoint::new(&plan::path(dir, API_SOCKET)).with_timeout(Some(2 * STATUS_TIMEOUT));
-    match endpoint.call(&Request::GatewayConnections)? {
-        Response::Connections(connections) => Ok(connections),
-        other => Err(other.into_unexpected_error()),
-    }
+    endpoint.query(Request::GatewayConnections)
 }
 
 /// Returns the process ID of this host's gateway, if it runs.

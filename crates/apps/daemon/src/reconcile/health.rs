@@ -13,7 +13,7 @@ use crate::network::{GuestStream, dial_gateway};
 use crate::state::SharedState;
 use pollux_api::spec::{Container, HealthCheck};
 use pollux_api::{ContainerState, ContainerStatus, Spec};
-use pollux_api::{ExecRequest, Health, ProtectionState, ReplicaRequest, Response, StreamRequest, WorkloadClient};
+use pollux_api::{ExecEvent, ExecRequest, Health, ProtectionState, ReplicaRequest, StreamRequest, WorkloadClient};
 use pollux_cluster::WorkloadName;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -214,14 +214,13 @@ fn exec(check: &HealthCheck, container: Option<String>, process: &ReplicaProcess
     let deadline = Instant::now() + check.timeout.0;
     let request =
         ReplicaRequest::Exec(ExecRequest { command: check.command.clone(), container, ..ExecRequest::default() });
-    let (_, mut connection) =
-        client.with_timeout(Some(check.timeout.0)).open(request).map_err(|error| error.message)?;
+    let mut connection = client.with_timeout(Some(check.timeout.0)).open(request).map_err(|error| error.message)?;
     let _ = connection.send(&StreamRequest::CloseStdin, &[]);
     // A timeout of zero is an error.
     while connection.stream().set_read_timeout(Some(deadline.saturating_duration_since(Instant::now()))).is_ok() {
         match connection.receive() {
-            Ok((Response::Exited(0), _)) => return Ok(()),
-            Ok((Response::Exited(status), _)) => return Err(format!("the command has exited with status {status}")),
+            Ok((ExecEvent::Exited(0), _)) => return Ok(()),
+            Ok((ExecEvent::Exited(status), _)) => return Err(format!("the command has exited with status {status}")),
             Ok(_) => {}
             Err(error) if error.code == pollux_api::ErrorCode::Unreachable => break,
             Err(error) => return Err(error.message),

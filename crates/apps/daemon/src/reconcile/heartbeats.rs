@@ -11,7 +11,7 @@ use crate::host::link_quality::LinkQuality;
 use crate::host::liveness::HEARTBEAT_TIMEOUT;
 use crate::host::remote;
 use crate::state::SharedState;
-use pollux_api::{Request, Response, wire};
+use pollux_api::{Request, wire};
 use pollux_cluster::{Host, HostName};
 use pollux_io::tcp_stats;
 use pollux_trust::Stream;
@@ -174,10 +174,7 @@ impl Client {
     }
 
     fn receive(&self, reader: &mut BufReader<Stream>) -> io::Result<()> {
-        match remote::receive(reader)? {
-            Response::Heartbeat(heartbeat) => _ = self.state.handle_heartbeat(&heartbeat),
-            other => return Err(io::Error::other(other.into_unexpected_error())),
-        }
+        self.state.handle_heartbeat(&remote::receive(reader)?);
         Ok(())
     }
 }

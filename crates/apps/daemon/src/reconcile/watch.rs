@@ -4,7 +4,7 @@ use crate::host::liveness::CHECK_INTERVAL;
 use crate::host::process::ReplicaProcess;
 use crate::state::SharedState;
 use crate::store::records::Store;
-use pollux_api::{ReplicaRequest, Response, WorkloadClient};
+use pollux_api::{ReplicaRequest, WatchEvent, WorkloadClient};
 use pollux_arbiter::kv::{ABSENT_KEY, StoreRevision};
 use pollux_cluster::HostName;
 use pollux_replica::error_line;
@@ -101,17 +101,15 @@ impl ReplicaWatch {
 fn watch_replica(process: &ReplicaProcess, state: &SharedState, is_connected: &AtomicBool) {
     let client = WorkloadClient::for_socket(process.socket()).with_timeout(Some(REPLICA_TIMEOUT));
     while !process.is_dead() {
-        let Ok((mut response, mut connection)) = client.open(ReplicaRequest::Watch) else {
+        let Ok(mut connection) = client.open(ReplicaRequest::Watch) else {
             sleep(REPLICA_POLL_INTERVAL);
             continue;
         };
         is_connected.store(true, Ordering::Relaxed);
-        loop {
-            if response == Response::Changed {
+        while let Ok((event, _)) = connection.receive::<WatchEvent>() {
+            if event == WatchEvent::Changed {
                 state.notify_replica_changed(process.name());
             }
-            let Ok((next, _)) = connection.receive() else { break };
-            response = next;
         }
         is_connected.store(false, Ordering::Relaxed);
         // A process closes its socket just before it releases its lock.

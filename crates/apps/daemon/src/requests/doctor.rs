@@ -251,7 +251,7 @@ impl<S: Store> Handler<S> {
                 continue;
             };
             if *name != self.config.name
-                && let Err(cause) = remote::send(&self.dir, &host.address, &Request::GatewayStatus)
+                && let Err(cause) = remote::send(&self.dir, &host.address, &Request::GatewayStatus(Default::default()))
             {
                 checks.push(error(
                     format!("is unreachable at {}: {}", host.address, error_line(&cause)),

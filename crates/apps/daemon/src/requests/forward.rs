@@ -9,8 +9,8 @@ use crate::requests::volume_files::ClientLink;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
 use pollux_api::{
-    Connection, Error, ErrorCode, OutputLog, OutputRecord, OutputStream, ReplicaRequest, ReplicaStatus, Request,
-    Response, Side, VolumeRequest, server, wire,
+    Connection, Error, ErrorCode, LogEvent, LogStart, OutputLog, OutputRecord, OutputStream, ReplicaRequest,
+    ReplicaStatus, Request, Returns, Side, VolumeRequest, server, wire,
 };
 use pollux_cluster::{Host, WorkloadName};
 use pollux_replica::ErrorExt;
@@ -112,25 +112,34 @@ impl<S: Store> Handler<S> {
                     .wait_fresh()
                     .and_then(|snapshot| handler.send_run_log(&snapshot, &name, (back, container.as_deref()), &client)),
             };
-            let _ = result.or_else(|error| wire::send(&client, &Response::Error(error), &[]));
+            let _ = result.or_else(|error| wire::send_error(&client, error));
         })?;
         Ok(caller)
     }
 
-    /// Starts a session, and returns its first response.
-    pub(crate) fn open(&self, name: String, destination: Destination) -> Result<(Response, Connection), Error> {
+    fn connect(&self, name: String, destination: Destination) -> Result<Connection, Error> {
         let peer = format!("the replica of {name}");
         let socket = self.spawn_forward(name, destination);
         let socket = socket.and_then(|socket| socket.set_read_timeout(Some(remote::TIMEOUT)).map(|()| socket));
-        let mut connection = Connection::new(socket.map_err(|error| Error::from_chain(&error))?, peer);
-        Ok((connection.receive()?.0, connection))
+        Ok(Connection::new(socket.map_err(|error| Error::from_chain(&error))?, peer))
+    }
+
+    /// Starts a session.
+    pub(crate) fn open(&self, name: String, destination: Destination) -> Result<Connection, Error> {
+        self.connect(name, destination)?.into_session()
+    }
+
+    /// Forwards a request, and returns its response.
+    pub(crate) fn query<T: serde::de::DeserializeOwned>(
+        &self,
+        name: String,
+        destination: impl FnOnce(Returns<T>) -> Destination,
+    ) -> Result<T, Error> {
+        self.connect(name, destination(Returns::default()))?.into_response()
     }
 
     pub(crate) fn replica_status(&self, name: &str, side: Side) -> Result<ReplicaStatus, Error> {
-        match self.open(name.into(), Destination::Replica(side, ReplicaRequest::Status))?.0 {
-            Response::Status(status) => Ok(*status),
-            other => Err(other.into_unexpected_error()),
-        }
+        self.query(name.into(), |returns| Destination::Replica(side, ReplicaRequest::Status(returns)))
     }
 
     pub(super) fn forward(
@@ -149,7 +158,7 @@ impl<S: Store> Handler<S> {
                 handler.prepare_resize(&record, &attachment.name, capacity)?;
             }
         }
-        if let ReplicaRequest::UpgradeRunner { runner, is_checked } = &mut request {
+        if let ReplicaRequest::UpgradeRunner { runner, is_checked, .. } = &mut request {
             let snapshot = self.shared.wait_fresh()?;
             *runner = super::runners::choose(&snapshot.view, &find_record(&snapshot, name)?.state, runner.as_deref())?;
             *is_checked = runner.is_some();
@@ -233,13 +242,13 @@ impl<S: Store> Handler<S> {
 
 /// Sends a whole session with the saved [`OutputLog`] of a run that has ended.
 fn send_log(client: &dyn Duplex, run: u64, records: Vec<OutputRecord>) -> io::Result<()> {
-    let mut bytes = wire::encode(&Response::Attached, &[])?;
+    let mut bytes = wire::encode(&(), &[])?;
     let end = records.last().map_or(0, OutputRecord::end);
-    wire::send(&mut bytes, &Response::LogStart { end, run: Some(run) }, &[])?;
+    wire::send(&mut bytes, &LogStart { end, run: Some(run) }, &[])?;
     for record in records {
-        wire::send(&mut bytes, &Response::Log(record.header), &record.bytes)?;
+        wire::send(&mut bytes, &LogEvent::Part(record.header), &record.bytes)?;
     }
-    wire::send(&mut bytes, &Response::Exited(0), &[])?;
+    wire::send(&mut bytes, &LogEvent::End, &[])?;
     client.transmit(&bytes)
 }
 

@@ -5,11 +5,10 @@ use crate::host::remote;
 use crate::network::gateway_connections;
 use crate::requests::handler::{Handler, require_known_host};
 use crate::store::records::Store;
-use pollux_api::{Error, ErrorCode, HostConnections, Request, Response};
+use pollux_api::{Error, ErrorCode, HostConnections, Request};
 use pollux_cluster::{ClusterView, Departure, HostName};
 use pollux_replica::error_line;
 use rustix::process::Signal;
-use std::io::BufReader;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,12 +39,8 @@ impl<S: Store> Handler<S> {
         if !view.is_alive(host) {
             return Err(unreachable("it is down".into()));
         }
-        let response = remote::send(&self.dir, &view.hosts[host].address, &Request::GatewayConnections)
-            .and_then(|stream| remote::receive(&mut BufReader::new(stream)));
-        match response.map_err(|error| unreachable(error_line(&error)))? {
-            Response::Connections(connections) => Ok(connections),
-            other => Err(other.into_unexpected_error()),
-        }
+        let response = remote::query(&self.dir, &view.hosts[host].address, Request::GatewayConnections);
+        Ok(response.map_err(|error| unreachable(error_line(&error)))?.0)
     }
 
     /// Drains this host until it returns, for at most `drain_timeout`. Then hands its remaining primaries over or stops

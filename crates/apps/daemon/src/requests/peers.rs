@@ -8,7 +8,7 @@ use crate::host::{members, remote};
 use crate::requests::forward;
 use crate::requests::handler::Handler;
 use crate::store::records::{self, Store};
-use pollux_api::server::HandlerResult;
+use pollux_api::server::{self, HandlerResult};
 use pollux_api::{Error, ErrorCode, Heartbeat, ReplicaRequest, Request, Response, shared_port, wire};
 use pollux_replica::{ErrorExt, error_line};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, HandshakeLimit, PendingPeer, Role, Service, Stream};
@@ -77,14 +77,13 @@ fn respond(
         drop(permit);
         let Some(log_permit) = log_limit.try_acquire() else {
             let message = format!("cannot read the log: its host serves {MAX_LOG_SESSIONS} readers already");
-            return wire::send(&stream, &Response::Error(Error::new(ErrorCode::Failed, message)), &[]);
+            return wire::send_error(&stream, Error::new(ErrorCode::Failed, message));
         };
         log_permit
     } else {
         permit
     };
-    let response = handle(&request, &stream, handler).unwrap_or_else(|error| Some(Response::Error(error)));
-    response.map_or(Ok(()), |response| wire::send(&stream, &response, &[]))
+    server::send_result(&stream, handle(&request, &stream, handler))
 }
 
 /// Responds to each heartbeat of a member, until the connection fails. The peer then opens another one.
@@ -92,7 +91,7 @@ fn serve_heartbeats(mut received: Heartbeat, stream: &Stream, handler: &Handler<
     let mut reader = BufReader::new(stream);
     while handler.shared.handle_heartbeat(&received) {
         let own = handler.shared.lock().heartbeat(&handler.config.name, &received.suspects);
-        match wire::send(stream, &Response::Heartbeat(own), &[]).and_then(|()| wire::receive(&mut reader)) {
+        match wire::send(stream, &own, &[]).and_then(|()| wire::receive(&mut reader)) {
             Ok((Request::Heartbeat(next), _)) => received = next,
             _ => return,
         }
@@ -103,14 +102,15 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
     let Handler { dir, store, key, store_mover, .. } = handler;
     let to_api_error = |error: io::Error| Error::from_chain(&error);
     match request {
-        Request::Membership => Ok(Some(Response::Membership(
-            members::membership_for(dir, store, &store_mover.location(), stream.peer()).map_err(to_api_error)?,
-        ))),
-        Request::Store(offered) => {
-            Ok(Some(Response::Store(store_mover.exchange_access(offered.as_ref()).map_err(to_api_error)?)))
+        Request::Membership(returns) => {
+            let membership = members::membership_for(dir, store, &store_mover.location(), stream.peer());
+            returns.respond(&membership.map_err(to_api_error)?).map(Some)
         }
-        Request::ProbeStore { url } => store_mover.probe_target(url).map(|()| Some(Response::Ok)),
-        Request::File { name, file } => {
+        Request::Store(offered, returns) => {
+            returns.respond(&store_mover.exchange_access(offered.as_ref()).map_err(to_api_error)?).map(Some)
+        }
+        Request::ProbeStore { url } => store_mover.probe_target(url).map(|()| Some(Response::done())),
+        Request::File { name, file, returns } => {
             let record = records::get_known(store, key, name)?;
             // Disks change, so this request does not serve them.
             let replica = dir.replica(&record.state.name);
@@ -122,7 +122,9 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
             let mut file = File::open(replica.directory().join(file)).map_err(to_api_error)?;
             let bytes = file.metadata().map_err(to_api_error)?.len();
             // After a failure the receiver sees a short file.
-            let _ = wire::send(stream, &Response::File { bytes }, &[])
+            let _ = returns
+                .respond(&bytes)?
+                .send(stream)
                 .and_then(|()| io::copy(&mut file, &mut &*stream))
                 .and_then(|_| (&mut &*stream).flush());
             Ok(None)
@@ -130,7 +132,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
         Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
         Request::Volume { name, request } => handler.serve_idle(name, request, stream).map(|()| None),
         Request::VolumeContent { name } => handler.serve_content(name, stream).map(|()| None),
-        Request::GatewayConnections => Ok(Some(Response::Connections(crate::network::gateway_connections(dir)?))),
+        Request::GatewayConnections(returns) => returns.respond(&crate::network::gateway_connections(dir)?).map(Some),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),
     }

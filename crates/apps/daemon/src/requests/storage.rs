@@ -18,7 +18,7 @@ impl<S: Store> Handler<S> {
         client: &dyn Duplex,
     ) -> Result<(), Error> {
         let (StorageRequest::RemoveSetAside { host, .. }
-        | StorageRequest::ListHistory { host }
+        | StorageRequest::ListHistory { host, .. }
         | StorageRequest::ReadHistory { host, .. }) = &request;
         if *host == self.config.name {
             return self.serve_storage(name, &request, client);
@@ -44,18 +44,18 @@ impl<S: Store> Handler<S> {
         let response = match *request {
             StorageRequest::RemoveSetAside { time_ms, .. } => {
                 fs::remove_dir_all(self.dir.set_aside_path(&records::name(name)?, time_ms))?;
-                Response::Ok
+                Response::done()
             }
-            StorageRequest::ListHistory { .. } => {
-                Response::History(cluster::list_part(&self.history_dir(name)?, name)?)
+            StorageRequest::ListHistory { returns, .. } => {
+                returns.respond(&cluster::list_part(&self.history_dir(name)?, name)?)?
             }
             StorageRequest::ReadHistory { ref path, .. } => {
                 let file = cluster::open_file(&self.history_dir(name)?, name, path)?;
-                wire::send(client, &Response::Attached, &[])?;
+                wire::send(client, &(), &[])?;
                 return Ok(send_file(&file, client, || Ok(()))?);
             }
         };
-        Ok(wire::send(client, &response, &[])?)
+        Ok(response.send(client)?)
     }
 
     fn history_dir(&self, name: &str) -> Result<PathBuf, Error> {

@@ -12,7 +12,7 @@ use crate::requests::handler::Handler;
 use crate::requests::volume_files::{IdleVolume, RECORD_POLL_INTERVAL, RECORD_TIMEOUT, Result, was_used};
 use crate::store::records::{self, Store, WorkloadRecord};
 use crate::store::{events, volumes};
-use pollux_api::{ChunkReader, Error, ErrorCode, Response, VolumeRequest, receive_file, wire};
+use pollux_api::{ChunkReader, Error, ErrorCode, VolumeRequest, receive_file, wire};
 use pollux_cluster::{
     BranchId, DiskFormat, DiskVersion, Integrity, Lineage, VolumeContent, VolumeRecord, WorkloadName,
 };
@@ -219,7 +219,7 @@ fn receive_archive(
     let mut reservation = None;
     let mut reserved_bytes = 0;
     let mut reader = BufReader::new(client);
-    wire::send(client, &Response::Attached, &[])?;
+    wire::send(client, &(), &[])?;
     let mut chunks = ChunkReader::new(|| {
         let (response, data) = wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))?;
         // What has been written is no longer free, so only the next part needs a reservation.
@@ -243,7 +243,7 @@ fn receive_archive(
 fn receive_volume_file(client: &dyn Duplex, mut new: GrowingFile<'_>) -> Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(new.path)?;
     let mut reader = BufReader::new(client);
-    wire::send(client, &Response::Attached, &[])?;
+    wire::send(client, &(), &[])?;
     receive_file(&file, || {
         let (response, data) = wire::receive(&mut reader).map_err(|error| Error::from_chain(&error))?;
         new.prepare_write(data.len() as u64)?;

@@ -103,14 +103,15 @@ impl<S: Store> Handler<S> {
 
     /// Asks the replica or the host that has the volume `name` how full it is.
     pub(crate) fn volume_usage(&self, snapshot: &ClusterSnapshot, name: &str) -> Option<VolumeUsage> {
-        let opened = match RunningVolume::find(snapshot, name) {
-            Some(running) => self.open(running.workload.into(), running.destination(VolumeRequest::Usage)),
-            None => self.open(name.into(), Destination::Volume(VolumeRequest::Usage, ClientLink::Local)),
+        let usage = match RunningVolume::find(snapshot, name) {
+            Some(running) => {
+                self.query(running.workload.into(), |returns| running.destination(VolumeRequest::Usage(returns)))
+            }
+            None => {
+                self.query(name.into(), |returns| Destination::Volume(VolumeRequest::Usage(returns), ClientLink::Local))
+            }
         };
-        match opened {
-            Ok((Response::Volume(usage), _)) => Some(usage),
-            _ => None,
-        }
+        usage.ok()
     }
 
     fn serve_running(
@@ -125,7 +126,7 @@ impl<S: Store> Handler<S> {
             VolumeRequest::Replace | VolumeRequest::Import { .. } => return Err(not_stopped(name, running.workload)),
             VolumeRequest::Export { .. } => true,
             VolumeRequest::Read => link == ClientLink::Network,
-            VolumeRequest::Usage | VolumeRequest::List { .. } | VolumeRequest::Resize { .. } => false,
+            VolumeRequest::Usage(_) | VolumeRequest::List { .. } | VolumeRequest::Resize { .. } => false,
         };
         if needs_copy {
             return self.serve_from_copy(name, running, &request, client).map_err(|error| storage_error(&*error));
@@ -147,8 +148,8 @@ impl<S: Store> Handler<S> {
         let bytes = self.volume_usage(&self.shared.wait_fresh_or_stale(), name).map_or(0, |usage| usage.on_disk);
         let space = SpaceRequest { bytes, file: Some(file.clone()), workload: None };
         let space = self.shared.space.reserve(space, &format!("a copy of the volume {name}"))?;
-        let (_, mut primary) = self.open(running.workload.into(), running.destination(VolumeRequest::Read))?;
-        wire::send(client, &Response::Attached, &[])?;
+        let mut primary = self.open(running.workload.into(), running.destination(VolumeRequest::Read))?;
+        wire::send(client, &(), &[])?;
         let to_primary = primary.stream().try_clone()?;
         to_primary.set_read_timeout(None)?;
         session::receive(&file, None, || primary.receive(), &to_primary)?;
@@ -241,33 +242,35 @@ impl<S: Store> Handler<S> {
         let staging = self.dir.create_staging_dir()?;
         let staged = staging.path().join(VOLUME_FILE);
         let response = match request {
-            VolumeRequest::Usage => Response::Volume(Volume::open(&self.readable_file(&volume, staged)?)?.usage()),
-            VolumeRequest::List { path, after } => {
+            VolumeRequest::Usage(returns) => {
+                returns.respond(&Volume::open(&self.readable_file(&volume, staged)?)?.usage())?
+            }
+            VolumeRequest::List { path, after, returns } => {
                 let entries = Volume::open(&self.readable_file(&volume, staged)?)?.list_part(path, after.as_ref());
                 // A volume that was never mounted has no root directory yet.
                 let entries = entries.or_else(|| path.is_empty().then(Vec::new));
-                Response::Entries(entries.ok_or_else(|| not_found(name, "no such file"))?)
+                returns.respond(&entries.ok_or_else(|| not_found(name, "no such file"))?)?
             }
             VolumeRequest::Read | VolumeRequest::Export { .. } => {
                 let file = self.readable_file(&volume, staged)?;
-                wire::send(client, &Response::Attached, &[])?;
+                wire::send(client, &(), &[])?;
                 return send_data(name, &file, request, client);
             }
             VolumeRequest::Resize { capacity } => {
-                self.resize_idle(&volume, *capacity, &staged).map(|()| Response::Ok)?
+                self.resize_idle(&volume, *capacity, &staged).map(|()| Response::done())?
             }
             VolumeRequest::Replace | VolumeRequest::Import { .. } => {
-                self.replace_idle(&volume, request, &staged, client).map(|()| Response::Ok)?
+                self.replace_idle(&volume, request, &staged, client).map(|()| Response::done())?
             }
         };
-        Ok(wire::send(client, &response, &[])?)
+        Ok(response.send(client)?)
     }
 
     /// Serves [`Request::VolumeContent`]. The caller sends an error to `client`.
     pub(crate) fn serve_content(&mut self, name: &str, client: &dyn Duplex) -> Result<(), Error> {
         let record = volumes::require(&mut self.store, &self.key, name)?;
         let file = self.local_file(&IdleVolume { record, user: None, host: self.config.name.clone() })?;
-        let started = client.disable_timeouts().and_then(|()| wire::send(client, &Response::Attached, &[]));
+        let started = client.disable_timeouts().and_then(|()| wire::send(client, &(), &[]));
         started.map_err(|error| Error::from_chain(&error))?;
         send_data(name, &file, &VolumeRequest::Read, client).map_err(|error| storage_error(&*error))
     }

@@ -6,7 +6,6 @@
 use super::{Remote, WriteArchive};
 use crate::client::{Connection, unreachable_error};
 use crate::error::{Error, ErrorCode};
-use crate::request::Response;
 use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -167,16 +166,16 @@ impl Transport {
             .map_err(|error| unexpected_response(&peer, error))
     }
 
-    /// Opens a session, and returns the replica's first response.
+    /// Switches the connection to the framing of [`crate::wire`]. The response is the next message.
     pub(super) fn upgrade(
         &self,
         line: RequestLine<'_>,
         body: Body<'_>,
         timeout: Option<Duration>,
-    ) -> Result<(Response, Connection), Error> {
+    ) -> Result<Connection, Error> {
         let headers = format!("Connection: Upgrade\r\nUpgrade: {SESSION_PROTOCOL}\r\n");
         match self.exchange(line, (&headers, body), timeout)? {
-            (101, _, mut connection) => Ok((connection.receive()?.0, connection)),
+            (101, _, connection) => Ok(connection),
             (status, _, connection) => Err(unexpected_response(&connection.peer, format_args!("HTTP status {status}"))),
         }
     }

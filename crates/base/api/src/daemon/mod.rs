@@ -13,7 +13,8 @@ use crate::management::{
     Applied, HostList, Job, JobState, ListenerInfo, ListenerSettings, NewToken, ProtectionRequest, RecoveryRequest,
     StoreInfo, StoreMoveRequest, TokenInfo, WebhookInfo, WebhookSettings,
 };
-use crate::request::{ReplicaRequest, Response, Side, Task};
+use crate::request::{ReplicaRequest, Side, Task};
+use crate::response::Returns;
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
 use crate::units::Interval;
 use crate::volume::{VolumeInfo, VolumeRequest, VolumeSettings};
@@ -221,36 +222,49 @@ impl DaemonClient {
         self.send("POST", &workload_path(name, "/recover"), json_body(request)?)
     }
 
-    /// Sends a request to a replica, and returns the first response. The requests that change nothing and that
-    /// `pollux status` and `logs` need have endpoints of their own, for which the role *read* is enough.
-    pub(crate) fn open_replica(
+    /// Reads the resource at `rest` below a replica.
+    pub(crate) fn get_replica<T: DeserializeOwned>(&self, (name, side): (&str, Side), rest: &str) -> Result<T, Error> {
+        self.get(&workload_path(name, format_args!("/replicas/{side}{rest}")))
+    }
+
+    /// Sends a request to a replica. The log has an endpoint of its own, for which the role *read* is enough.
+    pub(crate) fn connect_replica(
         &self,
         (name, side): (&str, Side),
         request: &ReplicaRequest,
-    ) -> Result<(Response, Option<Connection>), Error> {
-        let path = |rest: &str| workload_path(name, format_args!("/replicas/{side}{rest}"));
-        let (response, connection) = match request {
-            ReplicaRequest::Status => return Ok((Response::Status(self.get(&path(""))?), None)),
-            ReplicaRequest::Unsupported => return Ok((Response::Unsupported(self.get(&path("/unsupported"))?), None)),
-            ReplicaRequest::Logs { follow, container } => {
-                self.open_logs(name, container.as_deref(), format_args!("follow={follow}"))?
-            }
-            _ => self.transport.upgrade(("POST", &path("/session")), json_body(request)?, self.timeout)?,
-        };
-        Ok((response, Some(connection)))
+    ) -> Result<Connection, Error> {
+        if let ReplicaRequest::Logs { follow, container } = request {
+            return self.connect_logs(name, container.as_deref(), format_args!("follow={follow}"));
+        }
+        let target = workload_path(name, format_args!("/replicas/{side}/session"));
+        self.transport.upgrade(("POST", &target), json_body(request)?, self.timeout)
     }
 
-    /// Starts a session for the files that the hosts keep for a workload, and returns the first response.
-    pub fn storage(&self, name: &str, request: &StorageRequest) -> Result<(Response, Connection), Error> {
+    /// Sends a request for the files that a host keeps for a workload, and waits until it is done or its session has
+    /// started.
+    pub fn storage(&self, name: &str, request: &StorageRequest) -> Result<Connection, Error> {
+        self.connect_storage(name, request)?.into_session()
+    }
+
+    /// Like [`Self::storage`], for a request that returns a value.
+    pub fn query_storage<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        request: impl FnOnce(Returns<T>) -> StorageRequest,
+    ) -> Result<T, Error> {
+        self.connect_storage(name, &request(Returns::default()))?.into_response()
+    }
+
+    fn connect_storage(&self, name: &str, request: &StorageRequest) -> Result<Connection, Error> {
         self.transport.upgrade(("POST", &workload_path(name, "/storage/session")), json_body(request)?, self.timeout)
     }
 
-    fn open_logs(
+    fn connect_logs(
         &self,
         name: &str,
         container: Option<&str>,
         query: std::fmt::Arguments<'_>,
-    ) -> Result<(Response, Connection), Error> {
+    ) -> Result<Connection, Error> {
         let container = container.map(|container| format!("&container={}", encode(container))).unwrap_or_default();
         self.transport.upgrade(
             ("GET", &workload_path(name, format_args!("/logs?{query}{container}"))),
@@ -261,7 +275,7 @@ impl DaemonClient {
 
     /// Opens the output of the `back`-th last run that has ended, counted from 1.
     pub fn previous_logs(&self, name: &str, container: Option<&str>, back: usize) -> Result<Connection, Error> {
-        Ok(self.open_logs(name, container, format_args!("previous={back}"))?.1)
+        self.connect_logs(name, container, format_args!("previous={back}"))?.into_session()
     }
 
     /// All volumes of the cluster. `with_usage` asks their hosts how full they are.
@@ -285,8 +299,21 @@ impl DaemonClient {
         self.delete(&format!("/v1/volumes/{}?abandon={abandon}", encode(name)))
     }
 
-    /// Starts a session for the files of a volume, and returns the first response.
-    pub fn open_volume(&self, name: &str, request: &VolumeRequest) -> Result<(Response, Connection), Error> {
+    /// Sends a request for the files of a volume, and waits until it is done or its session has started.
+    pub fn open_volume(&self, name: &str, request: &VolumeRequest) -> Result<Connection, Error> {
+        self.connect_volume(name, request)?.into_session()
+    }
+
+    /// Like [`Self::open_volume`], for a request that returns a value.
+    pub fn query_volume<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        request: impl FnOnce(Returns<T>) -> VolumeRequest,
+    ) -> Result<T, Error> {
+        self.connect_volume(name, &request(Returns::default()))?.into_response()
+    }
+
+    fn connect_volume(&self, name: &str, request: &VolumeRequest) -> Result<Connection, Error> {
         let target = format!("/v1/volumes/{}/session", encode(name));
         self.transport.upgrade(("POST", &target), json_body(request)?, self.timeout)
     }

@@ -8,8 +8,8 @@ use crate::host_io::SystemIo;
 use pollux_api::server::HandlerResult;
 use pollux_api::spec::check_env;
 use pollux_api::{
-    Error, ErrorCode, ExecRequest, MAX_STDIN_BYTES, Response, STDIN_WINDOW, StreamRequest, UnsupportedSyscall,
-    WindowSize, wire,
+    Error, ErrorCode, ExecEvent, ExecRequest, LogEvent, LogStart, MAX_STDIN_BYTES, STDIN_WINDOW, StreamRequest,
+    UnsupportedSyscall, WindowSize, wire,
 };
 use pollux_io::console::Console;
 use pollux_io::events::EventSender;
@@ -186,11 +186,12 @@ impl ExecSessions {
         let writer = stream.try_clone()?;
         writer.set_write_timeout(None)?;
         if *first_request != AgentRequest::Unsupported {
-            wire::send(stream, &Response::Attached, &[])?;
+            wire::send(stream, &(), &[])?;
         }
         let sessions = self.clone();
         let mut messages = MessageDecoder::default();
         let mut unacknowledged = 0;
+        let is_log = matches!(first_request, AgentRequest::Log { .. });
         let queue = OutputQueue::spawn("exec-out".into(), ItemKind::Frames, move |batch| {
             for bytes in batch.iter() {
                 messages.push(bytes);
@@ -199,7 +200,7 @@ impl ExecSessions {
                 // The agent sends at most one window of unacknowledged output, which slows the program down
                 // to the client's speed.
                 unacknowledged += output_bytes(&response) as u64;
-                if send_response(&writer, response).is_err() {
+                if send_response(&writer, response, is_log).is_err() {
                     return false;
                 }
                 if unacknowledged >= OUTPUT_WINDOW / 4 {
@@ -250,26 +251,29 @@ fn output_bytes(response: &AgentResponse) -> usize {
     }
 }
 
-fn send_response(client: &UnixStream, response: AgentResponse) -> io::Result<()> {
+fn send_response(client: &UnixStream, response: AgentResponse, is_log: bool) -> io::Result<()> {
     let syscall = |UnsupportedFeature { feature, program, args, count }| UnsupportedSyscall {
         syscall: feature,
         program,
         args,
         count,
     };
-    let response = match response {
-        AgentResponse::Output { is_stderr: false, bytes } => return wire::send(client, &Response::Stdout, &bytes),
-        AgentResponse::Output { is_stderr: true, bytes } => return wire::send(client, &Response::Stderr, &bytes),
+    match response {
+        AgentResponse::Output { is_stderr: false, bytes } => wire::send(client, &ExecEvent::Stdout, &bytes),
+        AgentResponse::Output { is_stderr: true, bytes } => wire::send(client, &ExecEvent::Stderr, &bytes),
         AgentResponse::Log(records) => {
-            return records
-                .iter()
-                .try_for_each(|record| wire::send(client, &Response::Log(record.header), &record.bytes));
+            for record in records {
+                wire::send(client, &LogEvent::Part(record.header), &record.bytes)?;
+            }
+            Ok(())
         }
-        AgentResponse::LogStart { end } => Response::LogStart { end, run: None },
-        AgentResponse::Ack(bytes) => Response::StdinConsumed(bytes),
-        AgentResponse::Exited(status) => Response::Exited(status),
-        AgentResponse::Rejected(cause) => Response::Error(Error::new(ErrorCode::Failed, cause)),
-        AgentResponse::Unsupported(features) => Response::Unsupported(features.into_iter().map(syscall).collect()),
-    };
-    wire::send(client, &response, &[])
+        AgentResponse::LogStart { end } => wire::send(client, &LogStart { end, run: None }, &[]),
+        AgentResponse::Ack(bytes) => wire::send(client, &ExecEvent::StdinConsumed(bytes), &[]),
+        AgentResponse::Exited(_) if is_log => wire::send(client, &LogEvent::End, &[]),
+        AgentResponse::Exited(status) => wire::send(client, &ExecEvent::Exited(status), &[]),
+        AgentResponse::Rejected(cause) => wire::send_error(client, Error::new(ErrorCode::Failed, cause)),
+        AgentResponse::Unsupported(features) => {
+            wire::send(client, &Vec::from_iter(features.into_iter().map(syscall)), &[])
+        }
+    }
 }

@@ -3,7 +3,7 @@
 
 use super::RequestHandler;
 use pollux_api::server::HandlerResult;
-use pollux_api::{ErrorCode, Response, wire};
+use pollux_api::{ErrorCode, LogEvent, LogStart, Response, wire};
 use pollux_io::console_clients::ConsoleClients;
 use std::io::{self, BufReader};
 use std::os::unix::net::UnixStream;
@@ -42,13 +42,14 @@ fn serve_host_log(
 ) -> io::Result<Option<Response>> {
     let stream = *connection.get_ref();
     stream.set_write_timeout(None)?;
-    wire::send(stream, &Response::Attached, &[])?;
+    wire::send(stream, &(), &[])?;
     let end = console.log().end();
-    wire::send(stream, &Response::LogStart { end, run: None }, &[])?;
+    wire::send(stream, &LogStart { end, run: None }, &[])?;
     let mut offset = 0;
     send_records(console, &mut offset, stream)?;
     if !follow {
-        return Ok(Some(Response::Exited(0)));
+        wire::send(stream, &LogEvent::End, &[])?;
+        return Ok(None);
     }
     let writer = stream.try_clone()?;
     let source = console.clone();
@@ -66,7 +67,7 @@ fn send_records(console: &ConsoleClients, offset: &mut u64, stream: &UnixStream)
     while *offset < end {
         let Some(record) = console.log().read(*offset, RECORD_BYTES) else { break };
         *offset = record.end();
-        wire::send(stream, &Response::Log(record.header), &record.bytes)?;
+        wire::send(stream, &LogEvent::Part(record.header), &record.bytes)?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::RequestHandler;
 use crate::errors::ErrorExt;
 use crate::runner_upgrade::UpgradeRequest;
-use pollux_api::{Error, ErrorCode, Response, RunnerUpgrade};
+use pollux_api::{Error, ErrorCode, RunnerUpgrade};
 use pollux_native::runner::RunnerStore;
 use pollux_replication::Event;
 
@@ -11,7 +11,7 @@ const VERB: &str = "change the runner of";
 
 impl RequestHandler {
     /// Without `digest`, the workload gets this program's runner.
-    pub(super) fn upgrade_runner(&self, digest: Option<&str>, is_checked: bool) -> Result<Response, Error> {
+    pub(super) fn upgrade_runner(&self, digest: Option<&str>, is_checked: bool) -> Result<RunnerUpgrade, Error> {
         if self.exec.is_none() {
             return Err(self.error(ErrorCode::Unsupported, VERB, "it is a VM with its own kernel"));
         }
@@ -29,14 +29,14 @@ impl RequestHandler {
         let from = self.status.lock().runner.clone().unwrap_or_default();
         let to = runner.id().to_string();
         if from == to {
-            return Ok(Response::RunnerUpgrade(RunnerUpgrade { from, to, pause_ns: 0 }));
+            return Ok(RunnerUpgrade { from, to, pause_ns: 0 });
         }
         let (reply, result) = std::sync::mpsc::channel();
         let exiting = || self.error(ErrorCode::WrongState, VERB, "the replica is exiting");
         self.upgrade_requests.send(UpgradeRequest { runner, reply }).map_err(|_| exiting())?;
         self.send(Event::Wakeup)?;
         match result.recv().map_err(|_| exiting())? {
-            Ok(pause) => Ok(Response::RunnerUpgrade(RunnerUpgrade { from, to, pause_ns: pollux_types::nanos(pause) })),
+            Ok(pause) => Ok(RunnerUpgrade { from, to, pause_ns: pollux_types::nanos(pause) }),
             Err(cause) => {
                 let hint = "it keeps running with its runner; `pollux restart` gives it the current one";
                 Err(self.error(ErrorCode::Failed, VERB, &cause).hint(hint))

@@ -41,12 +41,14 @@ impl RequestHandler {
         let Machine::Native(native) = self.status.spec().machine else { return Err(missing("it is a VM")) };
         let file = &native.volumes.get(usize::from(slot)).ok_or_else(|| missing("no such volume"))?.source;
         let response = match request {
-            VolumeRequest::Usage => Response::Volume(Volume::open(file).map_err(disk_error)?.usage()),
-            VolumeRequest::List { path, after } => {
+            VolumeRequest::Usage(returns) => returns.respond(&Volume::open(file).map_err(disk_error)?.usage())?,
+            VolumeRequest::List { path, after, returns } => {
                 let entries = Volume::open(file).map_err(disk_error)?.list_part(&path, after.as_ref());
-                Response::Entries(entries.ok_or_else(|| missing("no such file"))?)
+                returns.respond(&entries.ok_or_else(|| missing("no such file"))?)?
             }
-            VolumeRequest::Resize { capacity } => self.resize_volume(slot, file, capacity)?,
+            VolumeRequest::Resize { capacity } => {
+                self.resize_volume(slot, file, capacity).map(|()| Response::done())?
+            }
             VolumeRequest::Read => return self.send_volume(slot, connection).map(|()| None),
             VolumeRequest::Export { .. } | VolumeRequest::Replace | VolumeRequest::Import { .. } => {
                 return Err(self.error(ErrorCode::InvalidRequest, "use a volume of", "only a daemon serves this"));
@@ -62,10 +64,10 @@ impl RequestHandler {
         let stream = *connection.get_ref();
         self.require_running(verb)?;
         let disk = self.verifier.disk(slot).ok_or_else(|| self.error(ErrorCode::WrongState, verb, "it is starting"))?;
-        wire::send(stream, &Response::Attached, &[]).map_err(failed)?;
+        wire::send(stream, &(), &[]).map_err(failed)?;
         let join = JoinProgress { backup: READER.into(), for_snapshot: true, ..JoinProgress::default() };
         while self.reserve_join(verb, join.clone()).is_err() {
-            wire::send(stream, &Response::Frame, &[]).map_err(failed)?;
+            wire::send(stream, &(), &[]).map_err(failed)?;
             std::thread::sleep(POLL_INTERVAL);
         }
         let result = self.send_until_cancelled(&disk, connection);
@@ -110,7 +112,7 @@ impl RequestHandler {
         })
     }
 
-    fn resize_volume(&self, slot: SlotId, file: &Path, capacity: u64) -> Result<Response, Error> {
+    fn resize_volume(&self, slot: SlotId, file: &Path, capacity: u64) -> Result<(), Error> {
         let open = || Volume::open(file).map_err(disk_error);
         let verb = "resize a volume of";
         let started = Instant::now();
@@ -123,7 +125,7 @@ impl RequestHandler {
             self.require_running(verb)?;
             let usage = open()?.usage();
             if usage.capacity == geometry.capacity {
-                return Ok(Response::Volume(usage));
+                return Ok(());
             }
         }
         Err(self.error(ErrorCode::StateNotReached, verb, &format!("timed out after {RESIZE_TIMEOUT:?}")))

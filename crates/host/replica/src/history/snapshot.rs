@@ -341,9 +341,9 @@ mod tests {
             let is_joining = request_count.fetch_add(1, Ordering::Relaxed) < 3;
             let status = ReplicaStatus { join: is_joining.then(JoinProgress::default), ..ReplicaStatus::default() };
             match request {
-                Request::Replica { request: ReplicaRequest::Status, .. } => Ok(Some(Response::Status(status.into()))),
+                Request::Replica { request: ReplicaRequest::Status(returns), .. } => returns.respond(&status).map(Some),
                 _ if is_joining => Err(Error::new(ErrorCode::WrongState, "it is being copied")),
-                _ => Ok(Some(Response::Ok)),
+                _ => Ok(Some(Response::done())),
             }
         });
         let _server = server.expect("serve the socket");

@@ -1,7 +1,7 @@
 //! The observer's end of an inspection session.
 
 use super::GATHER_BYTES;
-use pollux_api::{Connection, Error, InspectSnapshotInfo, ReplicaRequest, Response, StreamRequest, WorkloadClient};
+use pollux_api::{Connection, Error, InspectSnapshotInfo, ReplicaRequest, StreamRequest, WorkloadClient};
 
 /// The observer's end of a session.
 ///
@@ -32,12 +32,10 @@ impl InspectClient {
     /// Waits until a requested session starts, given the result of [`WorkloadClient::open`].
     ///
     /// Fails as described at [`InspectClient`].
-    pub fn wait_for_start((mut response, mut connection): (Response, Connection)) -> Result<Self, Error> {
+    pub fn wait_for_start(mut connection: Connection) -> Result<Self, Error> {
         loop {
-            match response {
-                Response::Frozen(state) => return Ok(Self { connection, state }),
-                Response::Ok => response = connection.receive()?.0,
-                other => return Err(other.into_unexpected_error()),
+            if let (Some(state), _) = connection.receive()? {
+                return Ok(Self { connection, state });
             }
         }
     }
@@ -67,10 +65,8 @@ impl InspectClient {
 
     fn request_bytes(&mut self, request: &StreamRequest) -> Result<Option<Vec<u8>>, Error> {
         self.connection.send(request, &[])?;
-        match self.connection.receive()? {
-            (Response::Memory { present }, bytes) => Ok(present.then_some(bytes)),
-            (other, _) => Err(other.into_unexpected_error()),
-        }
+        let (is_present, bytes) = self.connection.receive::<bool>()?;
+        Ok(is_present.then_some(bytes))
     }
 
     fn read_into(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
@@ -108,9 +104,6 @@ impl InspectClient {
     /// Fails as described at [`InspectClient`].
     pub fn find(&mut self, from: u64, text: &str) -> Result<Option<u64>, Error> {
         self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
-        match self.connection.receive()?.0 {
-            Response::Page(page) => Ok(page),
-            other => Err(other.into_unexpected_error()),
-        }
+        Ok(self.connection.receive()?.0)
     }
 }

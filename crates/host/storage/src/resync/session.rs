@@ -1,4 +1,4 @@
-//! Copies one volume through a session of the API. Each [`Response::Frame`] carries one frame of a resync.
+//! Copies one volume through a session of the API. Each message carries one frame of a resync.
 //!
 //! The source is a disk that a guest is writing, or an idle file, which is a disk without writes. The target is a new
 //! file. If it starts as a duplicate of an older copy, only the blocks that differ are sent.
@@ -10,7 +10,7 @@ use super::{ResyncError, ResyncSource, ResyncTarget, SourceAction, WriteTracker}
 use crate::commit::DiskFormat;
 use crate::image::DiskImage;
 use crate::label::{self, DiskLabel};
-use pollux_api::{Error, Lineage, Response, wire};
+use pollux_api::{Error, Lineage, wire};
 use pollux_codec::resync::ResyncMessage;
 use pollux_types::SlotId;
 use std::fs::File;
@@ -34,10 +34,10 @@ pub fn send(
         match source.poll().map_err(io::Error::other)? {
             SourceAction::Send(frame) => {
                 before_send(frame.len())?;
-                wire::send(&mut to, &Response::Frame, &frame)?;
+                wire::send(&mut to, &(), &frame)?;
             }
             SourceAction::Wait(_) if source.awaits_response() => {
-                let frame = into_frame(wire::receive(from)?)?;
+                let frame = wire::receive_response::<()>(from)?.map_err(io::Error::other)?.1;
                 source.handle_frame(&frame).map_err(io::Error::other)?;
             }
             SourceAction::Wait(pause) if !source.has_converged() => std::thread::sleep(pause),
@@ -69,7 +69,7 @@ pub fn send_idle(
 pub fn receive(
     path: &Path,
     old: Option<&Path>,
-    mut next: impl FnMut() -> Result<(Response, Vec<u8>), Error>,
+    mut next: impl FnMut() -> Result<((), Vec<u8>), Error>,
     mut to: impl Write,
 ) -> io::Result<()> {
     let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
@@ -84,7 +84,7 @@ pub fn receive(
     let label = DiskLabel::unused(Lineage::default());
     label::write(path, &label.unfinished()).map_err(io::Error::other)?;
     let file = DiskImage::from_file(file, path, false)?.with_format(DiskFormat::Volume);
-    let mut next_frame = || into_frame(next().map_err(io::Error::other)?);
+    let mut next_frame = || next().map(|((), frame)| frame).map_err(io::Error::other);
     let mut frame = Vec::new();
     // A replica sends empty frames while it waits for another copy to end.
     while frame.is_empty() {
@@ -94,7 +94,7 @@ pub fn receive(
     loop {
         target.handle_frame(&frame).map_err(io::Error::other)?;
         while let Some(response) = target.poll_frame() {
-            wire::send(&mut to, &Response::Frame, &response)?;
+            wire::send(&mut to, &(), &response)?;
         }
         if target.is_complete() {
             break;
@@ -104,14 +104,6 @@ pub fn receive(
     drop(target);
     crate::dirty_map::remove(path);
     label::remove(path).map_err(io::Error::other)
-}
-
-fn into_frame((message, payload): (Response, Vec<u8>)) -> io::Result<Vec<u8>> {
-    match message {
-        Response::Frame => Ok(payload),
-        Response::Error(error) => Err(io::Error::other(error)),
-        other => Err(io::Error::other(other.into_unexpected_error())),
-    }
 }
 
 /// Returns the slot of the disk that the first frame of a resync announces.

@@ -10,7 +10,7 @@ use crate::template::Format;
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::{
-    ByteSize, DaemonClient, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeInfo, VolumeRequest,
+    ByteSize, DaemonClient, Error, ErrorCode, ReplicaRequest, StorageRequest, VolumeInfo, VolumeRequest,
     VolumeSettings, VolumeUsage,
 };
 use pollux_storage::volume;
@@ -142,10 +142,8 @@ fn foreground_volumes(global: &GlobalArgs) -> Result<Vec<VolumeInfo>> {
     for info in workload::all(global)?.into_iter().filter(|info| info.created_ms.is_none()) {
         let client = global.workload(&info.name)?;
         for (slot, volume) in (0..=u8::MAX).zip(info.spec.machine.volumes()) {
-            let usage = match client.call(ReplicaRequest::Volume { slot, request: VolumeRequest::Usage }) {
-                Ok(Response::Volume(usage)) => Some(usage),
-                _ => None,
-            };
+            let usage =
+                client.query(|returns| ReplicaRequest::Volume { slot, request: VolumeRequest::Usage(returns) }).ok();
             volumes.push(VolumeInfo {
                 name: volume.source.display().to_string(),
                 workload: Some(info.name.clone()),

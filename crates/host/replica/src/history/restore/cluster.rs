@@ -12,7 +12,7 @@ use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, check_disks};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::SpecFile;
 use pollux_api::{
-    DaemonClient, Error, ErrorCode, HistoryListing, HostName, RecordingInfo, Response, SnapshotIndex, StorageRequest,
+    DaemonClient, Error, ErrorCode, HistoryListing, HostName, RecordingInfo, SnapshotIndex, StorageRequest,
 };
 use pollux_types::SlotId;
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -83,11 +83,9 @@ impl ClusterHistory {
         ensure!(daemon.workload(workload)?.spec.history.is_some(), none.hint(hint));
         let hosts = daemon.hosts()?.hosts;
         let client = daemon.clone().with_timeout(Some(LIST_TIMEOUT));
-        let list =
-            |host: &HostName| match client.storage(workload, &StorageRequest::ListHistory { host: host.clone() })? {
-                (Response::History(part), _) => Ok(part),
-                (other, _) => Err(other.into_unexpected_error()),
-            };
+        let list = |host: &HostName| {
+            client.query_storage(workload, |returns| StorageRequest::ListHistory { host: host.clone(), returns })
+        };
         let parts = std::thread::scope(|scope| {
             let threads = Vec::from_iter(hosts.iter().map(|host| scope.spawn(|| list(&host.name))));
             Vec::from_iter(threads.into_iter().map(|thread| thread.join().expect("a request does not panic")))
@@ -193,7 +191,7 @@ impl ClusterHistory {
         let context = || format!("cannot copy {host}:{path}");
         fs::create_dir_all(to.parent().unwrap_or(&to))?;
         let request = StorageRequest::ReadHistory { host: host.clone(), path: path.into() };
-        let (_, connection) = self.daemon.storage(&self.workload, &request).with_context(context)?;
+        let connection = self.daemon.storage(&self.workload, &request).with_context(context)?;
         receive_download(connection, &to, check).with_context(context)?;
         Ok(to)
     }
