@@ -45,7 +45,7 @@ fn disk_of_a_stopped_vm_gets_a_new_second_copy_and_outlives_the_vm() {
     let spare = 3 - primary - backup;
     let name = cluster.run_ok(spare, &["volume", "ls", "-q"]);
     let name = name.trim();
-    assert_eq!(cluster.run_expect_err(spare, &["volume", "export", name]).code, ErrorCode::Unsupported);
+    assert_eq!(cluster.run_expect_err(spare, &["volume", "ls", name]).code, ErrorCode::Unsupported);
     cluster.run_ok(spare, &["stop", "vm"]);
     cluster.signal(backup, Signal::KILL);
     let file =

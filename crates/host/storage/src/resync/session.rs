@@ -90,7 +90,7 @@ pub fn receive(
     while frame.is_empty() {
         frame = next_frame()?;
     }
-    let mut target = ResyncTarget::new(vec![(slot_of(&frame)?, file)], label);
+    let mut target = ResyncTarget::without_dirty_maps(vec![(slot_of(&frame)?, file)], label);
     loop {
         target.handle_frame(&frame).map_err(io::Error::other)?;
         while let Some(response) = target.poll_frame() {
@@ -102,7 +102,6 @@ pub fn receive(
         frame = next_frame()?;
     }
     drop(target);
-    crate::dirty_map::remove(path);
     label::remove(path).map_err(io::Error::other)
 }
 
@@ -135,7 +134,7 @@ fn duplicate(old: &Path, mut new: &File) -> io::Result<()> {
 mod tests {
     use super::*;
     use pollux_api::ErrorCode;
-    use pollux_codec::resync::EXTENT_BYTES;
+    use pollux_codec::resync::{EXTENT_BYTES, SourceDisk};
     use pollux_types::DiskOp;
     use std::fs;
     use std::io::BufReader;
@@ -198,6 +197,19 @@ mod tests {
 
         let fail_halfway = |sent_bytes| if sent_bytes > 1 << 20 { Err(io::Error::other("changed")) } else { Ok(()) };
         assert!(copy(&disk, None, &new, fail_halfway).0.is_err(), "the transfer is incomplete");
+    }
+
+    #[test]
+    fn source_cannot_make_the_target_keep_a_map_of_any_size() {
+        let directory = tempfile::tempdir().unwrap();
+        let new = directory.path().join("new");
+        let version = serde_json::to_vec(&pollux_api::DiskVersion::default()).unwrap();
+        let disk = SourceDisk { slot: 0, bytes: 1 << 36, data_bytes: 0, sync_points: Vec::new(), version };
+        let mut begin = Some(ResyncMessage::Begin { seed: 0, disks: vec![disk] }.encode());
+        let next = || Ok((Response::Frame, begin.take().ok_or(Error::new(ErrorCode::Unreachable, "closed"))?));
+        assert!(receive(&new, None, next, io::sink()).is_err());
+        assert_eq!(new.metadata().unwrap().len(), 1 << 36);
+        assert!(!new.with_added_extension("pollux-changes").exists());
     }
 
     #[test]

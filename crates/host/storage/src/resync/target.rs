@@ -74,6 +74,11 @@ impl ResyncTarget {
         for (_, image) in disks.iter() {
             image.enable_dirty_map();
         }
+        Self::without_dirty_maps(disks, label)
+    }
+
+    /// Like [`Self::new`], for disks that no replica will use. The source then cannot choose the size of any allocation.
+    pub(super) fn without_dirty_maps(disks: Vec<(SlotId, DiskImage)>, label: DiskLabel) -> Self {
         Self {
             disks,
             phase: Phase::Waiting,
