@@ -311,7 +311,9 @@ impl Reconciler {
             if !view.is_final(volume) {
                 continue;
             }
-            let has_source = view.current_holders(volume).iter().any(|host| **host != self.local_host);
+            // Any host can create an empty volume again.
+            let has_source =
+                volume.is_empty() || view.current_holders(volume).iter().any(|host| **host != self.local_host);
             let can_repair =
                 has_source && volume.is_current(&copy.version) && self.volume_failure(attachment).is_none();
             let awaits_repair = copy.integrity == Integrity::Damaged && can_repair;

@@ -19,6 +19,12 @@ fn random_commands_lose_no_volume() {
     run_seeds(|seed| Simulation::new(seed).run_volume_commands(1 + seed as usize % 11 % 3));
 }
 
+/// In this seed, a start is due while the only copy of an empty volume is damaged.
+#[test]
+fn start_waits_for_the_repair_of_an_empty_volume() {
+    Simulation::new(117).run_volume_commands(2);
+}
+
 /// In this seed, a host reads a stale listing twice, just after `rm` and `run`.
 #[test]
 fn stale_listing_starts_no_backup_of_a_removed_workload() {
