@@ -17,6 +17,6 @@ pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod upload;
 mod volume_changes;
-pub(crate) mod volume_files;
+mod volume_files;
 mod volumes;
 mod webhook;

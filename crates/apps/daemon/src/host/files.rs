@@ -9,7 +9,8 @@ use crate::host::process::{ReplicaProcess, run_log_name};
 use crate::host::remote;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, WorkloadRecord};
-use pollux_api::{Error, Request};
+use pollux_api::spec::Machine;
+use pollux_api::{Error, ErrorCode, Request, Spec};
 use pollux_cluster::{Attachment, DiskCopy, Lineage, SetAsideCopy, WorkloadName};
 use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
@@ -65,6 +66,25 @@ impl CommitCache {
 }
 
 impl WorkloadRecord {
+    /// Returns the specification for a replica on the host `dir`, in which each volume names its file.
+    pub(crate) fn launch_spec(&self, dir: &HostDir) -> Result<Spec, Error> {
+        if self.state.needs_volume_exchange() {
+            return Err(Error::new(ErrorCode::WrongState, "its volumes are being exchanged"));
+        }
+        let mut spec = self.spec.clone();
+        let paths: Vec<_> = match &mut spec.machine {
+            Machine::Native(native) => native.volumes.iter_mut().map(|volume| &mut volume.source).collect(),
+            Machine::Riscv(vm) | Machine::Kvm(vm) => {
+                vm.disks.iter_mut().filter(|disk| records::is_volume(disk)).map(|disk| &mut disk.path).collect()
+            }
+        };
+        for (path, attachment) in paths.into_iter().zip(&self.state.attached) {
+            let file = std::path::absolute(dir.volume_file(&attachment.key()));
+            *path = file.map_err(|error| Error::from_chain(&error))?;
+        }
+        Ok(spec)
+    }
+
     /// The files that every host with the workload's directory keeps, apart from the disks, with their sizes.
     pub(crate) fn shared_files(&self) -> Vec<(PathBuf, u64)> {
         let boot_files = self.spec.machine.boot_files().into_iter();

@@ -5,7 +5,6 @@ use crate::host::config::HostDir;
 use crate::host::process::run_log_name;
 use crate::host::{files, remote};
 use crate::requests::handler::{Handler, find_record, find_record_of_any_version, wrong_state};
-use crate::requests::volume_files::ClientLink;
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store};
 use pollux_api::{
@@ -81,6 +80,14 @@ impl Duplex for Stream {
     fn close(&self) {
         let _ = self.shutdown(Shutdown::Both);
     }
+}
+
+/// How a client reaches this daemon.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ClientLink {
+    Local,
+    /// It may be slow, and a copy from a primary slows the guest's writes down to its own rate.
+    Network,
 }
 
 /// What serves a session.

@@ -9,7 +9,6 @@ use crate::host::space::SpaceRequest;
 use crate::requests::info;
 use crate::requests::jobs::{Goal, Jobs, Undo};
 use crate::requests::upload::{Upload, missing_file_error};
-use crate::requests::volumes::VolumePlan;
 use crate::state::{ClusterSnapshot, SharedState};
 use crate::store::events;
 use crate::store::record_key::RecordKey;
@@ -354,7 +353,7 @@ impl<S: Store> Handler<S> {
         upload.spec = spec;
         let _space = self.shared.space.reserve(SpaceRequest::new(volumes.gained_bytes), &name.0)?;
         let removed = snapshot.records.known_workload(&name).map(Arc::as_ref);
-        self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, &volumes, removed))?;
+        self.with_new_volumes(&volumes, |handler| handler.import_workload(upload, volumes.disk_sizes(), removed))?;
         let text = format!("{name} was created on {}", self.config.name);
         events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
     }
@@ -363,7 +362,7 @@ impl<S: Store> Handler<S> {
     fn import_workload(
         &mut self,
         upload: Upload,
-        volumes: &VolumePlan,
+        disk_sizes: impl Iterator<Item = (std::path::PathBuf, u64)>,
         removed: Option<&WorkloadRecord>,
     ) -> Result<(), Error> {
         let Upload { spec, directory: staged, digests, contents, .. } = upload;
@@ -389,7 +388,7 @@ impl<S: Store> Handler<S> {
         let io_error = |error: std::io::Error| create_error(error.to_string());
         let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
         record.contents = contents;
-        record.files.extend(volumes.disk_sizes());
+        record.files.extend(disk_sizes);
         for file in record.digests.keys() {
             _ = self.dir.link_image(&record, staged.path(), file);
         }

@@ -10,7 +10,7 @@
 
 use crate::host::space::SpaceRequest;
 use crate::host::volume_copies::{FileId, VOLUME_FILE, create_empty};
-use crate::requests::forward::{self, Destination, Duplex};
+use crate::requests::forward::{self, ClientLink, Destination, Duplex};
 use crate::requests::handler::{Handler, find_record, require_known_host, wrong_state};
 use crate::state::ClusterSnapshot;
 use crate::store::records::{self, Store, WorkloadRecord};
@@ -32,14 +32,6 @@ pub(super) const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error of the API, of a volume or of the host. [`Error::from_chain`] keeps its code and its hint.
 pub(super) type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-
-/// How a client reaches this daemon.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ClientLink {
-    Local,
-    /// It may be slow, and a copy from a primary slows the guest's writes down to its own rate.
-    Network,
-}
 
 /// A volume of a workload that runs.
 struct RunningVolume<'a> {

@@ -4,7 +4,6 @@
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
 //! a response may have been applied, so the caller reads again.
 
-use crate::host::config::HostDir;
 use crate::store::authenticated::{is_forged, strip_tag};
 use crate::store::record_key::RecordKey;
 use crate::store::sizes::{MAX_RECORD_BYTES, disk_count};
@@ -209,25 +208,6 @@ impl WorkloadRecord {
     /// Returns the attachment of the volume `name`, if the workload has it.
     pub(crate) fn attachment(&self, name: &str) -> Option<&Attachment> {
         self.state.attached.iter().find(|attachment| attachment.name == name)
-    }
-
-    /// Returns the specification for a replica on the host `dir`, in which each volume names its file.
-    pub(crate) fn launch_spec(&self, dir: &HostDir) -> Result<Spec, Error> {
-        if self.state.needs_volume_exchange() {
-            return Err(Error::new(ErrorCode::WrongState, "its volumes are being exchanged"));
-        }
-        let mut spec = self.spec.clone();
-        let paths: Vec<_> = match &mut spec.machine {
-            Machine::Native(native) => native.volumes.iter_mut().map(|volume| &mut volume.source).collect(),
-            Machine::Riscv(vm) | Machine::Kvm(vm) => {
-                vm.disks.iter_mut().filter(|disk| is_volume(disk)).map(|disk| &mut disk.path).collect()
-            }
-        };
-        for (path, attachment) in paths.into_iter().zip(&self.state.attached) {
-            let file = std::path::absolute(dir.volume_file(&attachment.key()));
-            *path = file.map_err(|error| Error::from_chain(&error))?;
-        }
-        Ok(spec)
     }
 
     /// Returns the boot files of both versions, with their digests.
