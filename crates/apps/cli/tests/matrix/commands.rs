@@ -496,7 +496,7 @@ fn restarts(s: &mut TestWorkload<'_>, args: &str) {
 
 fn inspect_volumes(s: &mut TestWorkload<'_>) {
     let names = s.cluster.run_ok(0, &["volume", "ls", "-q"]);
-    assert_eq!(names.lines().count(), s.cluster.info(0).spec.machine.volumes().len());
+    assert_eq!(names.lines().count(), s.cluster.info(0).spec.machine.disks().len());
     for name in names.lines() {
         assert_eq!(s.json(&format!("volume inspect {name}"))["workload"], "vm");
     }
