@@ -206,7 +206,7 @@ mod tests {
         let version = serde_json::to_vec(&pollux_api::DiskVersion::default()).unwrap();
         let disk = SourceDisk { slot: 0, bytes: 1 << 36, data_bytes: 0, sync_points: Vec::new(), version };
         let mut begin = Some(ResyncMessage::Begin { seed: 0, disks: vec![disk] }.encode());
-        let next = || Ok((Response::Frame, begin.take().ok_or(Error::new(ErrorCode::Unreachable, "closed"))?));
+        let next = || Ok(((), begin.take().ok_or(Error::new(ErrorCode::Unreachable, "closed"))?));
         assert!(receive(&new, None, next, io::sink()).is_err());
         assert_eq!(new.metadata().unwrap().len(), 1 << 36);
         assert!(!new.with_added_extension("pollux-changes").exists());
