@@ -471,7 +471,7 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         name: "former-home-keeps-space",
         rule: "the former host of a primary loses the promise for its growth",
         file: DESIRED,
-        old: "&& self.home != saved.home",
-        new: "&& false",
+        old: "return self.home != saved.home",
+        new: "return false",
     },
 ];

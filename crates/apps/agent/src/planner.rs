@@ -146,7 +146,8 @@ fn choose_step(config: &PodConfig, observation: &Observation, durations: Duratio
     let is_primary = info.primary.as_ref() == Some(&observation.local);
     let is_idle = durations.no_primary > NO_PRIMARY_DELAY;
     let is_outdated = revision_of(&info.spec) != Some(&config.revision);
-    if is_outdated && (is_primary || is_idle) || has_lost_files(config, observation, info, durations) {
+    let is_update_due = is_outdated && (is_primary || is_idle);
+    if is_update_due || has_lost_files(config, observation, info, durations) {
         return Some(Step::Apply);
     }
     (!is_outdated && info.desired == DesiredState::Stopped && observation.is_leader()).then_some(Step::Start)

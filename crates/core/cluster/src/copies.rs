@@ -89,7 +89,8 @@ impl DiskCopy {
     /// Returns whether `other` contains this copy: the worst result of any disk.
     #[must_use]
     pub fn containment_in(&self, other: &Self) -> Containment {
-        if self.is_incomplete || self.generation == 0 && self.versions.iter().all(DiskVersion::is_unlabeled) {
+        let has_never_run = self.generation == 0 && self.versions.iter().all(DiskVersion::is_unlabeled);
+        if self.is_incomplete || has_never_run {
             return Containment::Contained;
         }
         if self.versions.len() != other.versions.len() {

@@ -347,8 +347,10 @@ impl WorkloadState {
     /// that it has promised to a running workload.
     #[must_use]
     pub fn supersedes(&self, saved: &Self) -> bool {
+        if self.requested.changed_ms == saved.requested.changed_ms {
+            return self.home != saved.home;
+        }
         self.requested.changed_ms > saved.requested.changed_ms
-            || self.requested.changed_ms == saved.requested.changed_ms && self.home != saved.home
     }
 
     /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.

@@ -294,8 +294,9 @@ impl Reconciler {
         if is_orphaned && !is_record_current {
             is_record_current = self.elapsed(workload, Timer::Orphaned, *number) > REPORT_DELAY;
         }
-        let is_wanted = should_run && workload.phase.start() == Some(*number)
-            || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
+        let is_pending_start = should_run && workload.phase.start() == Some(*number);
+        let is_assigned_backup = !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
+        let is_wanted = is_pending_start || is_assigned_backup;
         if is_record_current
             && !is_wanted
             && matches!(state, ReplicaState::Starting | ReplicaState::Waiting | ReplicaState::Joining)
@@ -442,9 +443,8 @@ impl Reconciler {
         }
         let number = primary.replica.number;
         // The old primary keeps serving while this host fetches the files for the restart.
-        if workload.requested.desired != DesiredState::Running
-            || workload.phase.is_restarting() && !primary.replica.lacks_boot_files
-        {
+        let can_restart = workload.phase.is_restarting() && !primary.replica.lacks_boot_files;
+        if workload.requested.desired != DesiredState::Running || can_restart {
             return Some(if self.is_stop_overdue(workload, number) { Step::Kill(number) } else { Step::Stop });
         }
         if let Some(Health::Unhealthy(cause)) = &primary.replica.health
@@ -505,8 +505,8 @@ impl Reconciler {
         let name = &workload.name;
         let local_host = &self.local_host;
         let event = if workload.home != *local_host {
-            let is_requested = workload.has_handover_task()
-                || view.hosts.contains_key(&workload.home) && view.must_leave(&workload.home, workload);
+            let had_to_leave = view.hosts.contains_key(&workload.home) && view.must_leave(&workload.home, workload);
+            let is_requested = workload.has_handover_task() || had_to_leave;
             observed.failovers = observed.failovers.saturating_add(u64::from(!is_requested));
             observed.is_pinned &= is_requested;
             let hosts = format!("from {} to {local_host}", workload.home);

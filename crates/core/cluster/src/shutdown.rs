@@ -83,10 +83,10 @@ impl ClusterView {
         }
         let is_staying = |other: &HostName| self.is_alive(other) && !self.is_draining(other);
         let has_surplus = backups.len() > workload.requirements.backups.max(1);
-        if is_primary && staying > 0
-            || has_surplus && waited < RETURN_TIMEOUT
-            || workload.pending_backup().is_some_and(|backup| is_staying(&backup.host))
-        {
+        let can_hand_over = is_primary && staying > 0;
+        let awaits_release = has_surplus && waited < RETURN_TIMEOUT;
+        let awaits_join = workload.pending_backup().is_some_and(|backup| is_staying(&backup.host));
+        if can_hand_over || awaits_release || awaits_join {
             return Departure::Moving;
         }
         let replaced = if is_primary { backups.last().copied() } else { Some(host) };

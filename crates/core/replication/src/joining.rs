@@ -162,7 +162,8 @@ impl<M: Replayable> PrimaryLoop<M> {
             return JoinStart::Retry;
         }
         // Outputs repeated after a takeover are released in the next iteration.
-        if role == Role::Unprotected && self.protocol.status().held_outputs > 0 || self.is_switching_speculation() {
+        let repeats_outputs = role == Role::Unprotected && self.protocol.status().held_outputs > 0;
+        if repeats_outputs || self.is_switching_speculation() {
             return JoinStart::Retry;
         }
         let now = io.now();

@@ -174,7 +174,8 @@ fn allow_disk(sandbox: &mut Sandbox, path: &Path, is_readonly: bool, host: &Host
     }
     let Some(directory) = image.parent() else { return };
     let directory = Path::new(".").join(directory);
-    let has_sidecars = host.store.is_some() && (!is_readonly || !image.exists()) || has_sidecar(&image, &directory);
+    let gets_label = host.store.is_some() && (!is_readonly || !image.exists());
+    let has_sidecars = gets_label || has_sidecar(&image, &directory);
     sandbox.allow(&directory, if has_sidecars { Access::Manage } else { Access::List });
     if has_sidecars && host.host_dir.as_ref().is_some_and(|host_dir| host_dir.starts_with(&directory)) {
         let path = path.display();

@@ -156,7 +156,8 @@ impl Liveness {
         let is_unsure = !self.works(now) || is_within(self.works_since, HEARTBEAT_TIMEOUT, now);
         let mut up = BTreeSet::new();
         for (name, peer) in &self.peers {
-            if peer.has_worked(now) || is_unsure && self.up.contains(name) {
+            let stays_up = is_unsure && self.up.contains(name);
+            if peer.has_worked(now) || stays_up {
                 up.insert(name.clone());
             }
         }

@@ -180,7 +180,8 @@ impl HostSpace {
             }
             let process = self.dir.replica(&state.name);
             let is_home = state.home == self.host && state.requested.desired != DesiredState::Deleted;
-            let is_in_use = is_home && state.requested.desired == DesiredState::Running || !process.is_dead();
+            let should_run_here = is_home && state.requested.desired == DesiredState::Running;
+            let is_in_use = should_run_here || !process.is_dead();
             // A new workload or a new backup has no copy yet.
             if is_home || is_in_use || !process.volume_files(record).is_empty() {
                 budget.promises.insert(state.name.clone(), record.promise(&process, !is_in_use));

@@ -132,12 +132,14 @@ impl<S: Store> Daemon<S> {
             }
             let Some(record) = self.records.known_workload(name) else { continue };
             // The pass for a restart runs while the old primary shuts down.
-            let is_restart = !is_first_run(record)
-                || record.state.phase.start() > Some(local.report.number) && local.report.state.has_process();
+            let replaces_process =
+                record.state.phase.start() > Some(local.report.number) && local.report.state.has_process();
+            let is_restart = !is_first_run(record) || replaces_process;
             let is_disk_host = *self.view.disk_host(&record.state) == self.config.name;
             let start = if is_restart && is_disk_host { record.state.phase.start() } else { None };
             let Some(occasion) = local.boot_scrub.next_occasion(start, &local.report) else { continue };
-            if !local.has_seen_record || local.report.is_fetching || occasion == Occasion::Routine && is_busy {
+            let can_wait = occasion == Occasion::Routine && is_busy;
+            if !local.has_seen_record || local.report.is_fetching || can_wait {
                 continue;
             }
             let (sender, result) = channel();

@@ -201,8 +201,10 @@ impl<S: Store> Daemon<S> {
         else {
             return Ok(true);
         };
-        let is_dead =
-            |id: ReplicaId| id.belongs_to_removed_workload(state) || id.host == self.config.name && process.is_dead();
+        let is_dead = |id: ReplicaId| {
+            let has_exited_here = id.host == self.config.name && process.is_dead();
+            id.belongs_to_removed_workload(state) || has_exited_here
+        };
         if !ReplicaId::from_claim(claim).is_some_and(is_dead) {
             return Ok(false);
         }

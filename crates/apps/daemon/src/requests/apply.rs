@@ -122,7 +122,8 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
                 return Err("disks cannot be added or removed, or change their mode");
             }
             for (old, new) in old.disks.iter().zip(&mut new.disks) {
-                if old.readonly != new.readonly || old.mode == DiskMode::Shared && new.path != old.path {
+                let is_replaced = old.mode == DiskMode::Shared && new.path != old.path;
+                if old.readonly != new.readonly || is_replaced {
                     return Err("a disk cannot be replaced, or change whether it is read-only");
                 }
                 new.path.clone_from(&old.path);
@@ -200,7 +201,9 @@ impl<S: Store> Handler<S> {
             || view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
         let is_needed = |file: &Path| {
             let is_missing = staged.join(file).exists() && !old.has_file(process.directory(), file);
-            !old.digests.contains_key(file) && staged.join(file).exists() || may_be_lost && is_missing
+            let is_new = !old.digests.contains_key(file) && staged.join(file).exists();
+            let is_lost = may_be_lost && is_missing;
+            is_new || is_lost
         };
         self.dir.add_images(new, staged);
         for file in new.digests.keys().filter(|file| is_needed(file)) {

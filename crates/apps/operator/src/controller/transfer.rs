@@ -33,7 +33,8 @@ fn is_other_user(pod: &Pod, workload: &Workload) -> bool {
         "ReplicaSet" => owner.name.rsplit_once('-').is_some_and(|(name, _)| name == workload.name.name),
         _ => false,
     });
-    has_claim || has_owner && matches(&Some(workload.set.stateful.selector.clone()), pod.labels())
+    let is_selected = has_owner && matches(&Some(workload.set.stateful.selector.clone()), pod.labels());
+    has_claim || is_selected
 }
 
 impl Context {

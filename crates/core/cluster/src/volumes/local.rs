@@ -45,7 +45,8 @@ impl LocalCopy {
         let version = self.content.as_ref()?.version.clone();
         let was_damaged =
             registered.is_some_and(|copy| copy.integrity == Integrity::Damaged && copy.version.has_same_data(&version));
-        let is_damaged = version.commit.is_none() || was_damaged && self.integrity == Integrity::Unverified;
+        let is_still_damaged = was_damaged && self.integrity == Integrity::Unverified;
+        let is_damaged = version.commit.is_none() || is_still_damaged;
         Some(VolumeCopy { version, integrity: if is_damaged { Integrity::Damaged } else { self.integrity } })
     }
 

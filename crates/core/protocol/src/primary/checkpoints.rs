@@ -130,7 +130,10 @@ impl Primary {
     pub fn begin_checkpoint(&mut self) -> Option<Lsn> {
         let is_newer = self.recipients().all(|peer| peer.executed_lsn < self.lsn);
         let is_flushed = (self.is_speculating() || !self.gate.has_unassigned()) && self.unsent.is_empty();
-        if !(self.may_begin_checkpoint() && is_newer && is_flushed) || self.is_speculating() && !self.begin_epoch() {
+        if !(self.may_begin_checkpoint() && is_newer && is_flushed) {
+            return None;
+        }
+        if self.is_speculating() && !self.begin_epoch() {
             return None;
         }
         let checkpoints = &mut self.checkpoints;

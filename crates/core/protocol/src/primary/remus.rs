@@ -119,9 +119,10 @@ impl Primary {
 
     /// Returns whether an output or a join needs a checkpoint.
     pub(super) fn is_checkpoint_awaited(&self) -> bool {
-        self.is_speculating() && self.gate.has_unassigned()
-            || self.joining_rounds().is_some_and(|rounds| !rounds.has_converged)
-            || self.is_in_last_round() && self.checkpoints.has_changes
+        let has_waiting_output = self.is_speculating() && self.gate.has_unassigned();
+        let needs_round = self.joining_rounds().is_some_and(|rounds| !rounds.has_converged);
+        let needs_last_round = self.is_in_last_round() && self.checkpoints.has_changes;
+        has_waiting_output || needs_round || needs_last_round
     }
 
     /// Makes the held outputs wait for a checkpoint at the newest record. Returns false if that record cannot end one.

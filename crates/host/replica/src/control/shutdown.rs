@@ -74,7 +74,8 @@ impl Shutdown {
         state.reason = reason;
         let has_guest = status.role.is_primary() || matches!(status.role, Role::Claiming | Role::HandingOver);
         let has_cache = self.exec.is_some() && !self.status.spec().machine.volumes().is_empty();
-        if timeout.is_zero() && !has_cache || !has_guest || status.protection == ProtectionState::AwaitingBackup {
+        let needs_no_time = timeout.is_zero() && !has_cache;
+        if needs_no_time || !has_guest || status.protection == ProtectionState::AwaitingBackup {
             state.is_forced = true;
             return self.events.send(Event::Stop).map_err(exiting);
         }

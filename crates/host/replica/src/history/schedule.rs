@@ -218,10 +218,11 @@ impl Schedule {
             if status.role != Role::Unprotected || !is_available {
                 unprotected_since = Instant::now();
             }
-            let is_settled = status.role == Role::Primary
-                || self.host_dir.is_some() && backup_since.is_some_and(|since| since.elapsed() >= BACKUP_DELAY)
-                || status.role == Role::Unprotected
-                    && (!self.has_store || unprotected_since.elapsed() >= BACKUP_PRIORITY);
+            let is_settled_backup =
+                self.host_dir.is_some() && backup_since.is_some_and(|since| since.elapsed() >= BACKUP_DELAY);
+            let stays_unprotected =
+                status.role == Role::Unprotected && (!self.has_store || unprotected_since.elapsed() >= BACKUP_PRIORITY);
+            let is_settled = status.role == Role::Primary || is_settled_backup || stays_unprotected;
             let urgent_delay = retry_delay.or(status.has_gap.then_some(RETRY_INTERVAL));
             let delay = urgent_delay.map_or(interval, |delay| delay.min(interval));
             if is_available && is_settled && status.is_recording && last_attempt.is_none_or(|at| at.elapsed() >= delay)

@@ -212,7 +212,8 @@ impl VolumeGrowth {
         let total_capacity = self.volumes.iter().map(Measured::capacity).fold(0, u64::saturating_add);
         let headroom = cluster_headroom(total_capacity, &self.status);
         let capacity = resize.capacity.min(volume.capacity().saturating_add(headroom));
-        if sent == 0 || resize.image_bytes > max_bytes || headroom == 0 && capacity < resize.capacity {
+        let is_cluster_full = headroom == 0 && capacity < resize.capacity;
+        if sent == 0 || resize.image_bytes > max_bytes || is_cluster_full {
             return None;
         }
         volume.granted_capacity.store(capacity, Ordering::SeqCst);

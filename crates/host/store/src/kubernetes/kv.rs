@@ -51,7 +51,8 @@ impl KubernetesStore {
             return Ok(WriteOutcome::Committed(Revision::default()));
         }
         let response = self.write(version, found.as_ref())?;
-        if response.is_conflict() || response.is_not_found() && found.is_some() {
+        let was_deleted = response.is_not_found() && found.is_some();
+        if response.is_conflict() || was_deleted {
             return match self.read_entry(key)? {
                 // An earlier attempt has applied this write.
                 Some(current) if current.version()? == *version => {
