@@ -87,21 +87,21 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
         file: COPIES,
         old: "!is_from_primary && generation > workload.recovered_generation",
-        new: "!is_from_primary && generation > u64::MAX - 1",
+        new: "!is_from_primary && generation > Generation(u64::MAX - 1)",
     },
     Mutant {
         name: "start-despite-restored-store",
         rule: "no cold start while a host has a generation that the store has not granted",
         file: COPIES,
         old: "*generation > claim.generation)",
-        new: "*generation > u64::MAX - 1)",
+        new: "*generation > Generation(u64::MAX - 1))",
     },
     Mutant {
         name: "start-from-older-copy",
         rule: "no cold start from a copy that is older than another",
         file: COPIES,
         old: "replica.generation() > generation.max(workload.recovered_generation)",
-        new: "replica.generation() > generation.max(u64::MAX - 1)",
+        new: "replica.generation() > generation.max(Generation(u64::MAX - 1))",
     },
     Mutant {
         name: "label-hides-later-run",
@@ -115,7 +115,7 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         rule: "a cold start needs the disks of the last primary's process",
         file: COPIES,
         old: "is_decided || own.number >= claim.number",
-        new: "is_decided || own.number < u64::MAX",
+        new: "is_decided || own.number.0 < u64::MAX",
     },
     Mutant {
         name: "start-while-copy-is-down",
@@ -381,7 +381,7 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         rule: "a takeover contains only the generation that it has followed",
         file: LINEAGE,
         old: "self.generation > ancestor.generation",
-        new: "self.generation > u64::MAX - 1",
+        new: "self.generation > Generation(u64::MAX - 1)",
     },
     Mutant {
         name: "unknown-branch-is-contained",

@@ -78,7 +78,7 @@ fn read_stopped_workload(pod: &Pod) -> Result<Option<WorkloadInfo>> {
 
 /// Returns the number of the last run that has ended, or 0.
 fn last_run(info: &WorkloadInfo) -> u64 {
-    info.runs.last().map_or(0, |run| run.number)
+    info.runs.last().map_or(0, |run| run.number.0)
 }
 
 /// Passes the messages of one archive from `next` to `to`. Fails only if `next` does. The receiver's response says

@@ -37,8 +37,8 @@ use local::LocalReplica;
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::Revision;
 use pollux_cluster::{
-    ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, Reconciler, ReplicaState,
-    StoreAge, WorkloadName,
+    ClaimState, ClusterView, DesiredState, Event, EventKind, Host, HostName, HostReport, OperationNumber, Reconciler,
+    ReplicaState, StoreAge, WorkloadName,
 };
 use pollux_replica::error_line;
 use report::Written;
@@ -76,7 +76,7 @@ pub(crate) struct Services {
 #[derive(Debug)]
 struct CachedClaim {
     claim: ClaimState,
-    context: (Revision, Vec<(u64, ReplicaState)>),
+    context: (Revision, Vec<(OperationNumber, ReplicaState)>),
     read_at: Instant,
 }
 

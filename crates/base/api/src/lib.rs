@@ -37,8 +37,8 @@ pub use management::*;
 pub use pollux_cluster::DiskFormat;
 pub use pollux_cluster::{
     BackupPace, BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit,
-    ExitReason, Health, HostName, Lineage, Rollout, RolloutState, Run, SlowBackup, State, TaskResult, space,
-    store_hint,
+    ExitReason, Health, HostName, Lineage, OperationNumber, Rollout, RolloutState, Run, SlowBackup, State, TaskResult,
+    space, store_hint,
 };
 pub use pollux_view::{OutputHeader, OutputLog, OutputRecord, OutputStream};
 pub use request::{

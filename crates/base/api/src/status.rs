@@ -7,7 +7,9 @@
 use crate::histogram::Histogram;
 use crate::management::HostLoss;
 use crate::spec::{MachineKind, Spec, Strategy};
-use pollux_cluster::{DesiredState, Diagnosis, DiskCopy, Event, Health, HostName, Run, State, TaskResult};
+use pollux_cluster::{
+    DesiredState, Diagnosis, DiskCopy, Event, Health, HostName, OperationNumber, Run, State, TaskResult,
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -33,7 +35,7 @@ pub struct WorkloadInfo {
     /// The hosts that have a replica process in any state, or were chosen for one.
     pub processes: Vec<HostName>,
     /// The number of the task (switchover, migration or kill) in progress.
-    pub task: Option<u64>,
+    pub task: Option<OperationNumber>,
     /// The floating address, or else the address on the cluster network.
     #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
@@ -70,7 +72,7 @@ impl WorkloadInfo {
 
     /// Whether task `number` has succeeded or failed. A workload runs its tasks in order.
     #[must_use]
-    pub fn has_finished_task(&self, number: u64) -> bool {
+    pub fn has_finished_task(&self, number: OperationNumber) -> bool {
         self.done.as_ref().is_some_and(|done| done.task >= number)
     }
 

@@ -13,18 +13,20 @@
 use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::diagnosis::Problem;
 use crate::lineage::{Containment, DiskVersion};
+use crate::numbers::OperationNumber;
 use crate::report::{DiskCopy, ReplicaFault, ReplicaReport};
 use crate::view::{ClaimState, ClusterView};
 use crate::volumes::VolumeRecord;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 
 /// Why the host that ran a workload last must not start it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum StartBlock {
     /// `host` has a generation that the store has not granted, so the store was restored.
-    StoreBehind { host: HostName, generation: u64 },
+    StoreBehind { host: HostName, generation: Generation },
     /// Its disks are missing, or are not those that the last primary has used.
     CopyLost,
     /// Its backup has won the claim, but has exited before it had labeled all its disks as a primary's, and so before it
@@ -63,9 +65,9 @@ impl StartBlock {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovery {
     pub host: HostName,
-    pub number: u64,
+    pub number: OperationNumber,
     /// Greater than every generation that the store or a host knows.
-    pub generation: u64,
+    pub generation: Generation,
     /// What may be lost, as phrases. Empty if the copy is known to be the newest.
     pub losses: Vec<String>,
     /// The records of the volumes as they were read, with the chosen contents.
@@ -89,7 +91,7 @@ impl DiskCopy {
     /// Returns whether `other` contains this copy: the worst result of any disk.
     #[must_use]
     pub fn containment_in(&self, other: &Self) -> Containment {
-        let has_never_run = self.generation == 0 && self.versions.iter().all(DiskVersion::is_unlabeled);
+        let has_never_run = self.generation == Generation(0) && self.versions.iter().all(DiskVersion::is_unlabeled);
         if self.is_incomplete || has_never_run {
             return Containment::Contained;
         }
@@ -109,7 +111,7 @@ impl DiskCopy {
     }
 
     /// Returns how many disks are labeled with `generation`. A replica labels one disk after the other.
-    fn labels_of(&self, generation: u64) -> usize {
+    fn labels_of(&self, generation: Generation) -> usize {
         self.versions.iter().filter(|version| version.generation == generation).count()
     }
 
@@ -127,7 +129,7 @@ impl DiskCopy {
     /// Returns whether this copy has got labels of the generation of `claim` before `holder`, the copy of the claim's
     /// holder, had all of them, and has not been written since. The replicas label their disks in parallel.
     fn is_only_relabeled(&self, holder: &Self, claim: &ClaimState) -> bool {
-        let is_holder_late = holder.generation.saturating_add(1) == claim.generation;
+        let is_holder_late = holder.generation.0.saturating_add(1) == claim.generation.0;
         let has_new_label = self.labels_of(claim.generation) > 0 && self.generation <= claim.generation;
         if !is_holder_late || !has_new_label || self.is_from_primary || self.is_incomplete {
             return false;
@@ -189,7 +191,7 @@ impl ClusterView {
         workload: &'a WorkloadState,
         claim: &ClaimState,
     ) -> Vec<&'a HostName> {
-        let is_decided = claim.generation > 0 && claim.generation == workload.recovered_generation;
+        let is_decided = claim.generation > Generation(0) && claim.generation == workload.recovered_generation;
         if !workload.requirements.has_data || is_decided {
             return Vec::new();
         }
@@ -220,7 +222,7 @@ impl ClusterView {
     /// forget its branch, and the host would have to set it aside.
     pub(crate) fn is_copy_obsolete(&self, workload: &WorkloadState, host: &HostName) -> bool {
         let Some(own) = self.last_copy(host, workload) else { return false };
-        let lacks_label = own.generation == 0 && own.versions.iter().any(DiskVersion::is_unlabeled);
+        let lacks_label = own.generation == Generation(0) && own.versions.iter().any(DiskVersion::is_unlabeled);
         if lacks_label || own.is_incomplete || own.predates_restore {
             return false;
         }
@@ -522,9 +524,9 @@ impl ClusterView {
                 losses.push(loss);
             }
         }
-        let number = own.map_or(0, |replica| replica.number).max(workload.base_number.saturating_add(1));
+        let number = own.map_or(OperationNumber(0), |replica| replica.number).max(workload.base_number.next());
         // A released claim uses up one more generation.
-        let generation = newest.max(workload.recovered_generation).saturating_add(2);
+        let generation = Generation(newest.max(workload.recovered_generation).0.saturating_add(2));
         Ok(Recovery { host: host.clone(), number, generation, losses, volumes: choices.volumes })
     }
 
@@ -541,8 +543,8 @@ impl ClusterView {
     }
 
     /// Returns the highest generation that the store or a host knows.
-    fn newest_generation(&self, workload: &WorkloadState, claim: &ClaimState) -> u64 {
-        self.last_reports(&workload.name).map(|(_, replica)| replica.generation()).fold(claim.generation, u64::max)
+    fn newest_generation(&self, workload: &WorkloadState, claim: &ClaimState) -> Generation {
+        self.last_reports(&workload.name).map(|(_, replica)| replica.generation()).fold(claim.generation, Ord::max)
     }
 
     /// Describes the writes that `copy` on `host` may lack. `is_sealed` says that it equals the final contents.
@@ -571,7 +573,7 @@ impl ClusterView {
             }
             _ => is_last_primary,
         };
-        if !is_current && copy.generation == 0 {
+        if !is_current && copy.generation == Generation(0) {
             losses
                 .push("the workload has not run with this copy, so any write since it has got the data is lost".into());
         } else if !is_current && copy.generation < newest {

@@ -4,6 +4,7 @@
 
 use crate::equal_copies::FinalDisks;
 use crate::forks::Fork;
+use crate::numbers::{OperationNumber, RecordId};
 use crate::phase::{BackupWait, Phase};
 use crate::report::Exit;
 use crate::rollout::{Rollout, RolloutState};
@@ -13,6 +14,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
+use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
 /// The format of a workload's record that this version reads. A host never writes a record of another
@@ -110,7 +112,7 @@ pub enum DesiredState {
 pub struct BackupAssignment {
     pub host: HostName,
     /// The number of this attempt to start a backup process. Numbers are never reused.
-    pub number: u64,
+    pub number: OperationNumber,
     /// The backup's address, once it has protected the workload.
     #[serde(default)]
     pub address: Option<String>,
@@ -120,7 +122,7 @@ pub struct BackupAssignment {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Task {
     /// Identifies the task in [`TaskResult`].
-    pub number: u64,
+    pub number: OperationNumber,
     pub kind: TaskKind,
 }
 
@@ -151,7 +153,7 @@ pub enum TaskKind {
     /// Kill the backup.
     TestBackupLoss {
         /// The number of the backup process.
-        number: u64,
+        number: OperationNumber,
     },
 }
 
@@ -160,7 +162,7 @@ pub enum TaskKind {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TaskResult {
     /// The task's number.
-    pub task: u64,
+    pub task: OperationNumber,
     /// The cause, if the task failed.
     #[serde(default)]
     pub failure: Option<String>,
@@ -181,7 +183,7 @@ pub enum RestartPolicy {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Run {
     /// The number of the last primary's process.
-    pub number: u64,
+    pub number: OperationNumber,
     /// The host of the last primary.
     pub host: HostName,
     /// `None` if all replicas were lost.
@@ -203,8 +205,8 @@ pub struct Requirements {
     pub disks: usize,
     /// The names of those volumes, in slot order.
     pub volumes: Vec<String>,
-    /// A random number that distinguishes the workload from an earlier one with its name.
-    pub record_id: u64,
+
+    pub record_id: RecordId,
     pub needs_kvm: bool,
     /// Whether clients reach the workload through the gateways of the hosts.
     pub has_published_ports: bool,
@@ -256,9 +258,9 @@ pub struct WorkloadState {
     pub home: HostName,
     /// The last number used by a removed workload with the same name. Primary elections won by processes with numbers
     /// up to this one are ignored.
-    pub base_number: u64,
+    pub base_number: OperationNumber,
     /// The last number that was assigned to a start, a backup or a task.
-    pub last_number: u64,
+    pub last_number: OperationNumber,
     /// The hosts that were chosen for backups. At most one of them has not protected the workload yet.
     pub backups: Vec<BackupAssignment>,
     /// Whether an operator has chosen the primary's host, which excludes the workload from balancing.
@@ -266,7 +268,7 @@ pub struct WorkloadState {
     /// The last [`MAX_RUNS`] runs that have ended, oldest first.
     pub runs: Vec<Run>,
     /// The end of every run whose last primary had a number up to this one has been processed.
-    pub ended_number: u64,
+    pub ended_number: OperationNumber,
     /// What the last run has left, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub final_disks: Option<FinalDisks>,
@@ -281,7 +283,7 @@ pub struct WorkloadState {
     /// The number of takeovers that no task or drain has requested.
     pub failovers: u64,
     /// The generation of the last recovery. Copies up to this generation no longer prevent a start.
-    pub recovered_generation: u64,
+    pub recovered_generation: Generation,
     /// The last copy of each host that has left the workload's history without an operator's decision.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub forks: BTreeMap<HostName, Fork>,
@@ -304,8 +306,8 @@ impl WorkloadState {
     }
 
     /// Allocates an unused number for a start, a backup or a task.
-    pub fn allocate_number(&mut self) -> u64 {
-        self.last_number = self.last_number.saturating_add(1);
+    pub fn allocate_number(&mut self) -> OperationNumber {
+        self.last_number = self.last_number.next();
         self.last_number
     }
 

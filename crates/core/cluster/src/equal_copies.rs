@@ -11,20 +11,21 @@ use crate::lineage::BranchId;
 use crate::report::DiskCopy;
 use crate::view::{ClaimState, ClusterView};
 use alloc::vec::Vec;
+use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
 /// What the disks of the last primary held when its run had ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinalDisks {
     /// The last generation of that run.
-    generation: u64,
+    generation: Generation,
     /// The branch and the commit number of each disk.
     commits: Vec<(BranchId, u64)>,
 }
 
 impl FinalDisks {
     /// Returns what the idle `copy` holds after `generation`, unless that is unknown for one of its disks.
-    pub(crate) fn of(copy: &DiskCopy, generation: u64) -> Option<Self> {
+    pub(crate) fn of(copy: &DiskCopy, generation: Generation) -> Option<Self> {
         if copy.is_incomplete || copy.is_damaged || copy.predates_restore || copy.versions.is_empty() {
             return None;
         }
@@ -54,7 +55,7 @@ impl ClusterView {
         let is_awaiting =
             workload.phase.awaits_backup() && workload.phase.start().is_none_or(|start| start == claim.number);
         // The release of the last run has used one generation. The loss of a backup would have used another.
-        if !claim.is_held || !is_awaiting || claim.generation != last.generation.saturating_add(2) {
+        if !claim.is_held || !is_awaiting || claim.generation.0 != last.generation.0.saturating_add(2) {
             return false;
         }
         // A backup that has joined has labeled its disks with the new generation.

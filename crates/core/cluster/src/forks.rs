@@ -16,6 +16,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
 /// A host's copy with writes that the workload has continued without.
@@ -23,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub struct Fork {
     /// The branch of the copy's first disk.
     pub branch: BranchId,
-    pub generation: u64,
+    pub generation: Generation,
     /// Whether an operator has accepted that.
     pub is_accepted: bool,
 }
@@ -177,10 +178,11 @@ mod tests {
     fn report_of_a_dead_host_replaces_no_replica_without_data() {
         let mut workload = WorkloadState { name: WorkloadName("web".into()), ..WorkloadState::default() };
         workload.requirements.has_data = false;
-        let replica = ReplicaReport { state: ReplicaState::TakingOver { generation: 1 }, ..ReplicaReport::default() };
+        let replica =
+            ReplicaReport { state: ReplicaState::TakingOver { generation: Generation(1) }, ..ReplicaReport::default() };
         let successor = ReplicaReport {
             state: ReplicaState::Primary {
-                generation: 5,
+                generation: Generation(5),
                 backups: Vec::new(),
                 slow_backups: Vec::new(),
                 join: None,

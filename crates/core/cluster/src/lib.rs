@@ -33,6 +33,7 @@ mod forks;
 mod handover;
 mod invariants;
 mod lineage;
+mod numbers;
 mod phase;
 mod placement;
 mod reachability;
@@ -60,6 +61,7 @@ pub use equal_copies::FinalDisks;
 pub use fitness::{Defect, DiskCondition, Evidence, Fitness, HostEvidence, LinkFault};
 pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
+pub use numbers::{OperationNumber, RecordId};
 pub use phase::{BackupWait, Phase};
 pub use placement::{
     MAX_JOINS_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,

@@ -14,9 +14,10 @@
 //! The store is not consulted, so the result also holds after the store, a host or a disk was restored.
 
 // Only the derived schemas use it.
-#[cfg(feature = "openapi")]
 use alloc::string::String;
 use alloc::vec::Vec;
+#[cfg(feature = "openapi")]
+use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
 /// How many earlier branches a copy remembers. A copy of an older branch is set aside instead of being overwritten.
@@ -39,7 +40,7 @@ pub struct BranchId(pub u32);
 struct Ancestor {
     branch: BranchId,
     /// The last generation of the branch that the copy has seen.
-    generation: u64,
+    generation: Generation,
     /// The commit from which the next branch was started. `None` if the next branch has taken over from a running
     /// primary, and so has every write that was acknowledged up to `generation`.
     commit: Option<u64>,
@@ -51,13 +52,13 @@ struct AncestorFields(BranchId, u64, Option<u64>);
 
 impl From<AncestorFields> for Ancestor {
     fn from(AncestorFields(branch, generation, commit): AncestorFields) -> Self {
-        Self { branch, generation, commit }
+        Self { branch, generation: Generation(generation), commit }
     }
 }
 
 impl From<Ancestor> for AncestorFields {
     fn from(ancestor: Ancestor) -> Self {
-        Self(ancestor.branch, ancestor.generation, ancestor.commit)
+        Self(ancestor.branch, ancestor.generation.0, ancestor.commit)
     }
 }
 
@@ -74,20 +75,20 @@ pub struct Lineage {
 impl Lineage {
     /// Returns the lineage of a primary that starts from a copy with this lineage, `generation` and `commit`.
     #[must_use]
-    pub fn after_start(&self, branch: BranchId, generation: u64, commit: u64) -> Self {
+    pub fn after_start(&self, branch: BranchId, generation: Generation, commit: u64) -> Self {
         self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: Some(commit) })
     }
 
     /// Returns the lineage of a backup that takes over from the primary of `generation`.
     #[must_use]
-    pub fn after_takeover(&self, branch: BranchId, generation: u64) -> Self {
+    pub fn after_takeover(&self, branch: BranchId, generation: Generation) -> Self {
         self.with_branch(branch, Ancestor { branch: self.branch, generation, commit: None })
     }
 
     /// Returns the lineage of data with which an operator replaces all that this branch has.
     #[must_use]
     pub fn after_import(&self, branch: BranchId) -> Self {
-        self.after_takeover(branch, ALL_GENERATIONS)
+        self.after_takeover(branch, Generation(ALL_GENERATIONS))
     }
 
     /// Returns whether `other` remembers this branch, but will soon forget it.
@@ -114,7 +115,8 @@ impl Lineage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskVersion {
     /// The generation in which the disk was last written; 0 if its workload has not used it yet.
-    pub generation: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub generation: Generation,
     pub lineage: Lineage,
     /// The commits of a volume, or the flushes of a VM's disk. `None` while a process writes the disk, and if the number
     /// cannot be read.
@@ -137,7 +139,7 @@ pub enum Containment {
 impl DiskVersion {
     /// Whether the disk has no label, as before its first use.
     pub(crate) fn is_unlabeled(&self) -> bool {
-        self.generation == 0 && self.lineage.branch == BranchId::default()
+        self.generation == Generation(0) && self.lineage.branch == BranchId::default()
     }
 
     /// Whether this stands for the image of a volume that an idle copy lacks.
@@ -156,7 +158,7 @@ impl DiskVersion {
     /// version's primary, its disk has lost writes since.
     pub(crate) fn has_more_commits_than(&self, other: &Self) -> bool {
         for ancestor in &other.lineage.ancestors {
-            if ancestor.generation == ALL_GENERATIONS {
+            if ancestor.generation == Generation(ALL_GENERATIONS) {
                 return false;
             }
             if ancestor.branch == self.lineage.branch {
@@ -224,35 +226,43 @@ impl DiskVersion {
 mod tests {
     use super::*;
 
-    fn version(lineage: &Lineage, generation: u64, commit: u64) -> DiskVersion {
+    fn version(lineage: &Lineage, generation: Generation, commit: u64) -> DiskVersion {
         DiskVersion { generation, lineage: lineage.clone(), commit: Some(commit) }
     }
 
     #[test]
     fn copies_of_one_branch_are_ordered_by_their_commits() {
-        let first = Lineage::default().after_start(BranchId(1), 0, 0);
-        assert_eq!(version(&first, 1, 5).containment_in(&version(&first, 2, 5)), Containment::Contained);
-        assert_eq!(version(&first, 1, 9).containment_in(&version(&first, 2, 5)), Containment::Ahead(4));
-        assert_eq!(DiskVersion::default().containment_in(&version(&first, 1, 0)), Containment::Contained);
-        assert_eq!(version(&first, 1, 0).containment_in(&DiskVersion::default()), Containment::Unproven);
+        let first = Lineage::default().after_start(BranchId(1), Generation(0), 0);
+        assert_eq!(
+            version(&first, Generation(1), 5).containment_in(&version(&first, Generation(2), 5)),
+            Containment::Contained
+        );
+        assert_eq!(
+            version(&first, Generation(1), 9).containment_in(&version(&first, Generation(2), 5)),
+            Containment::Ahead(4)
+        );
+        assert_eq!(DiskVersion::default().containment_in(&version(&first, Generation(1), 0)), Containment::Contained);
+        assert_eq!(version(&first, Generation(1), 0).containment_in(&DiskVersion::default()), Containment::Unproven);
     }
 
     #[test]
     fn takeover_contains_its_generation_and_no_later_one() {
-        let first = Lineage::default().after_start(BranchId(1), 0, 0);
-        let second = version(&first.after_takeover(BranchId(2), 3), 4, 10);
-        assert_eq!(version(&first, 3, 99).containment_in(&second), Containment::Contained);
-        assert_eq!(version(&first, 4, 10).containment_in(&second), Containment::Forked);
-        assert_eq!(second.containment_in(&version(&first, 4, 99)), Containment::Forked);
-        let restarted = version(&second.lineage.after_start(BranchId(3), 4, 7), 6, 50);
-        assert_eq!(version(&first, 3, 9).containment_in(&restarted), Containment::Unproven);
+        let first = Lineage::default().after_start(BranchId(1), Generation(0), 0);
+        let second = version(&first.after_takeover(BranchId(2), Generation(3)), Generation(4), 10);
+        assert_eq!(version(&first, Generation(3), 99).containment_in(&second), Containment::Contained);
+        assert_eq!(version(&first, Generation(4), 10).containment_in(&second), Containment::Forked);
+        assert_eq!(second.containment_in(&version(&first, Generation(4), 99)), Containment::Forked);
+        let restarted = version(&second.lineage.after_start(BranchId(3), Generation(4), 7), Generation(6), 50);
+        assert_eq!(version(&first, Generation(3), 9).containment_in(&restarted), Containment::Unproven);
     }
 
     #[test]
     fn start_contains_the_commits_before_it() {
-        let first = Lineage::default().after_start(BranchId(1), 0, 0);
-        let second = first.after_start(BranchId(2), 1, 40);
-        let relation = |commit, other| version(&first, 1, commit).containment_in(&version(&second, 3, other));
+        let first = Lineage::default().after_start(BranchId(1), Generation(0), 0);
+        let second = first.after_start(BranchId(2), Generation(1), 40);
+        let relation = |commit, other| {
+            version(&first, Generation(1), commit).containment_in(&version(&second, Generation(3), other))
+        };
         assert_eq!(relation(40, 100), Containment::Contained);
         assert_eq!(relation(41, 100), Containment::Unproven);
         assert_eq!(relation(57, 100), Containment::Forked);
@@ -261,16 +271,23 @@ mod tests {
 
     #[test]
     fn forgotten_branch_is_not_taken_for_a_fork() {
-        let first = Lineage::default().after_start(BranchId(1), 0, 0);
+        let first = Lineage::default().after_start(BranchId(1), Generation(0), 0);
         let mut newest = first.clone();
         for generation in 1..=MAX_ANCESTORS as u32 + 1 {
-            let relation = version(&first, 1, 0).containment_in(&version(&newest, generation.into(), 0));
+            let relation =
+                version(&first, Generation(1), 0).containment_in(&version(&newest, Generation(generation.into()), 0));
             assert_eq!(relation, Containment::Contained);
-            newest = newest.after_takeover(BranchId(generation + 1), generation.into());
+            newest = newest.after_takeover(BranchId(generation + 1), Generation(generation.into()));
         }
-        assert_eq!(version(&first, 1, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
-        assert_eq!(version(&first, 2, 0).containment_in(&version(&newest, 99, 0)), Containment::Unproven);
-        let of_next_workload = version(&newest.after_start(BranchId(99), 0, 0), 1, 5);
-        assert_eq!(of_next_workload.containment_in(&version(&newest, 99, 0)), Containment::Forked);
+        assert_eq!(
+            version(&first, Generation(1), 0).containment_in(&version(&newest, Generation(99), 0)),
+            Containment::Unproven
+        );
+        assert_eq!(
+            version(&first, Generation(2), 0).containment_in(&version(&newest, Generation(99), 0)),
+            Containment::Unproven
+        );
+        let of_next_workload = version(&newest.after_start(BranchId(99), Generation(0), 0), Generation(1), 5);
+        assert_eq!(of_next_workload.containment_in(&version(&newest, Generation(99), 0)), Containment::Forked);
     }
 }

@@ -6,6 +6,7 @@
 //!                       └────── exit, failed check, `restart` ──────┘
 //! ```
 
+use crate::numbers::OperationNumber;
 use serde::{Deserialize, Serialize};
 
 /// Whether a new primary waits for its first backup before it runs the workload.
@@ -30,10 +31,10 @@ pub enum Phase {
     Idle,
     /// The reconciler has found no primary, and the host `home` must execute the start `number`. A primary that is
     /// reported meanwhile cancels the start.
-    Starting { number: u64, wait: BackupWait },
+    Starting { number: OperationNumber, wait: BackupWait },
     /// Like `Starting`, but a primary that is older than `number` must shut down.
     Restarting {
-        number: u64,
+        number: OperationNumber,
         wait: BackupWait,
         /// Whether that primary had a backup when the record was written.
         has_backup: bool,
@@ -49,7 +50,7 @@ pub enum Phase {
 impl Phase {
     /// Returns the number of the pending start.
     #[must_use]
-    pub fn start(self) -> Option<u64> {
+    pub fn start(self) -> Option<OperationNumber> {
         match self {
             Self::Starting { number, .. } | Self::Restarting { number, .. } => Some(number),
             Self::New | Self::Idle | Self::AwaitingBackup { .. } | Self::Running { .. } => None,
@@ -64,7 +65,7 @@ impl Phase {
 
     /// Returns whether the primary with this number must shut down for a restart.
     #[must_use]
-    pub fn replaces(self, primary_number: u64) -> bool {
+    pub fn replaces(self, primary_number: OperationNumber) -> bool {
         matches!(self, Self::Restarting { number, .. } if number > primary_number)
     }
 
@@ -91,7 +92,7 @@ impl Phase {
 
     /// Returns the phase in which the start `number` is pending, instead of any earlier one.
     #[must_use]
-    pub(crate) fn with_start(self, number: u64) -> Self {
+    pub(crate) fn with_start(self, number: OperationNumber) -> Self {
         match self {
             Self::Restarting { wait, has_backup, .. } => Self::Restarting { number, wait, has_backup },
             _ => Self::Starting { number, wait: self.backup_wait() },
@@ -140,7 +141,7 @@ impl Phase {
 
     /// Returns the phase once the primary `primary_number` is reported with `backups` backups of the `wanted` ones.
     #[must_use]
-    pub(crate) fn with_primary(self, primary_number: u64, backups: usize, wanted: usize) -> Self {
+    pub(crate) fn with_primary(self, primary_number: OperationNumber, backups: usize, wanted: usize) -> Self {
         let has_backup = backups > 0;
         match self {
             Self::Restarting { number, wait, .. } if number > primary_number => {

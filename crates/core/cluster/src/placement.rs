@@ -5,6 +5,7 @@
 
 use crate::desired::{HostName, WorkloadName, WorkloadState};
 use crate::fitness::{Defect, Fitness};
+use crate::numbers::OperationNumber;
 use crate::report::{HostReport, VersionRange};
 use crate::view::ClusterView;
 use alloc::string::{String, ToString};
@@ -174,7 +175,7 @@ pub(crate) struct Suitability {
 
 pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> Suitability {
     let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
-    let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
+    let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > OperationNumber(0));
     let lacks_disks = workload.requirements.has_data && view.last_copy(host, workload).is_none();
     let mut volumes = workload.attached.iter().filter_map(|attachment| view.volumes.get(&attachment.name));
     let has_volume = volumes.any(|volume| volume.copies.contains_key(host));

@@ -25,6 +25,7 @@ use crate::desired::{
 use crate::fitness::Fitness;
 use crate::invariants;
 use crate::lineage::Containment;
+use crate::numbers::OperationNumber;
 use crate::placement::less_loaded_host;
 use crate::report::{FailedAttempt, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::REPORT_DELAY;
@@ -36,6 +37,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
+use pollux_types::Generation;
 
 /// A run of this length resets the back-off, as in Docker.
 const STABLE_RUN: Duration = Duration::from_secs(10);
@@ -56,20 +58,20 @@ pub enum Step {
     /// Make this host the last primary in a store that has lost that information.
     Recover(Recovery),
     /// Start the workload from this host's disks, if the newest claim and the owners of its volumes are unchanged.
-    Start(u64),
+    Start(OperationNumber),
     /// Report that the start with this number has failed.
-    FailStart { number: u64, cause: String },
+    FailStart { number: OperationNumber, cause: String },
     /// Replace each of these records of volumes if it is unchanged.
     UpdateVolumes(Vec<VolumeRecord>),
     /// Start a backup process that waits for the primary, if the store still has the workload with this record's ID.
-    StartBackup(u64),
+    StartBackup(OperationNumber),
     /// Move this host's disks to where no join overwrites them, for this reason.
     SetAside(String),
     /// Delete this host's disks, which are far behind those of two other hosts.
     DeleteCopy,
     /// Tell the local replica that no later generation than this one was granted. It writes its claim again if the store has
     /// lost that, and no longer defers the next one.
-    RestoreClaim { generation: u64 },
+    RestoreClaim { generation: Generation },
     /// Write this host's report, and then tell the local primary to let the backup at `address` join. The report
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
     AddBackup {
@@ -90,9 +92,9 @@ pub enum Step {
     /// Shut down the workload, whose primary is on this host.
     Stop,
     /// Stop a local process that is no longer assigned.
-    StopReplica(u64),
+    StopReplica(OperationNumber),
     /// Kill a local process.
-    Kill(u64),
+    Kill(OperationNumber),
     /// Kill the local process of an earlier workload with this name, which uses a volume of this one.
     KillPredecessor,
     /// Remove the workload's directory on this host. Its volumes stay.
@@ -132,9 +134,27 @@ pub(crate) enum Timer {
 /// A running [`Timer`].
 #[derive(Clone, Copy, Debug)]
 struct StartedTimer {
-    /// The number of the process or start to which the timer refers.
-    number: u64,
+    key: TimerKey,
     since: Duration,
+}
+
+/// What a timer runs for. Another key restarts it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum TimerKey {
+    Operation(OperationNumber),
+    Generation(Generation),
+}
+
+impl From<OperationNumber> for TimerKey {
+    fn from(number: OperationNumber) -> Self {
+        Self::Operation(number)
+    }
+}
+
+impl From<Generation> for TimerKey {
+    fn from(generation: Generation) -> Self {
+        Self::Generation(generation)
+    }
 }
 
 /// Whether a host is alive, and since when this host has seen it in that state.
@@ -220,22 +240,23 @@ impl Reconciler {
         self.liveness.get(host).map_or(Duration::ZERO, |known| self.now.saturating_sub(known.since))
     }
 
-    /// Returns the time since the first call with this `timer` and `number`.
-    pub(crate) fn elapsed(&mut self, workload: &WorkloadState, timer: Timer, number: u64) -> Duration {
+    /// Returns the time since the first call with this `timer` and `key`.
+    pub(crate) fn elapsed(&mut self, workload: &WorkloadState, timer: Timer, key: impl Into<TimerKey>) -> Duration {
         let timers = self.timers.entry(workload.name.clone()).or_default();
-        let restarted = StartedTimer { number, since: self.now };
+        let key = key.into();
+        let restarted = StartedTimer { key, since: self.now };
         let started = timers.entry(timer).or_insert(restarted);
-        if started.number != number {
+        if started.key != key {
             *started = restarted;
         }
         self.now.saturating_sub(started.since)
     }
 
-    pub(crate) fn is_timer_running(&self, workload: &WorkloadState, timer: Timer, number: u64) -> bool {
+    pub(crate) fn is_timer_running(&self, workload: &WorkloadState, timer: Timer, key: impl Into<TimerKey>) -> bool {
         self.timers
             .get(&workload.name)
             .and_then(|timers| timers.get(&timer))
-            .is_some_and(|timer| timer.number == number)
+            .is_some_and(|timer| timer.key == key.into())
     }
 
     pub(crate) fn stop_timer(&mut self, workload: &WorkloadState, timer: Timer) {
@@ -427,7 +448,7 @@ impl Reconciler {
         self.elapsed(workload, Timer::ClaimMissing, local.number) > REPORT_DELAY
     }
 
-    fn is_stop_overdue(&mut self, workload: &WorkloadState, number: u64) -> bool {
+    fn is_stop_overdue(&mut self, workload: &WorkloadState, number: OperationNumber) -> bool {
         self.elapsed(workload, Timer::Stopping, number) > workload.stop_timeout() + EXIT_TIMEOUT
     }
 

@@ -6,10 +6,11 @@
 use crate::desired::{HostName, WorkloadName};
 use crate::fitness::HostEvidence;
 use crate::lineage::DiskVersion;
+use crate::numbers::{OperationNumber, RecordId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
-use pollux_types::CpuFeatures;
+use pollux_types::{CpuFeatures, Generation};
 use serde::{Deserialize, Serialize};
 
 /// An inclusive range of versions of the replication protocol and the machine.
@@ -124,9 +125,9 @@ impl HostFault {
 pub struct ReplicaReport {
     /// The ID of the record that the host's directory belongs to, by which a later workload with the same name ignores
     /// the last report of a host that is down.
-    pub record_id: Option<u64>,
+    pub record_id: Option<RecordId>,
     /// The sequence number of the workload's last process that was started on this host.
-    pub number: u64,
+    pub number: OperationNumber,
     /// The state of that process.
     pub state: ReplicaState,
     /// The address on which that process listens, or listened, for the primary.
@@ -194,7 +195,8 @@ pub enum ExitReason {
 #[serde(default)]
 pub struct DiskCopy {
     /// The generation in which the disks were last written; 0 before the first start.
-    pub generation: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub generation: Generation,
     /// Whether the primary of that generation wrote them. A backup's disks may lack the last writes.
     pub is_from_primary: bool,
     /// Whether a join into the disks was interrupted, which leaves them inconsistent.
@@ -296,17 +298,17 @@ pub enum ReplicaState {
     /// A backup that can take over.
     Backup {
         /// The primary's generation.
-        generation: u64,
+        generation: Generation,
     },
     /// Has lost its peer, and is trying to become primary for the next generation or replaying the rest of the log.
     TakingOver {
         /// The generation before the takeover.
-        generation: u64,
+        generation: Generation,
     },
     /// The primary.
     Primary {
         /// The current generation.
-        generation: u64,
+        generation: Generation,
         /// The addresses of the backups that can take over.
         backups: Vec<String>,
         /// Those of them that do not keep up.
@@ -406,8 +408,8 @@ impl ReplicaReport {
 
     /// Returns the newest generation that this host is known to have taken part in.
     #[must_use]
-    pub fn generation(&self) -> u64 {
-        let labeled = self.copy.as_ref().map_or(0, |copy| copy.generation);
+    pub fn generation(&self) -> Generation {
+        let labeled = self.copy.as_ref().map_or(Generation(0), |copy| copy.generation);
         match self.state {
             ReplicaState::Backup { generation }
             | ReplicaState::TakingOver { generation }
@@ -440,7 +442,7 @@ mod tests {
         };
         let primary = ReplicaReport {
             state: ReplicaState::Primary {
-                generation: 1,
+                generation: Generation(1),
                 backups: Vec::new(),
                 slow_backups: Vec::new(),
                 join: None,

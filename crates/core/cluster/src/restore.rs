@@ -10,6 +10,7 @@
 //! Invariant: a host that has read such a change recognises every store that has the record from before it.
 
 use crate::desired::{WorkloadName, WorkloadState};
+use crate::numbers::RecordId;
 use crate::volumes::VolumeRecord;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -65,7 +66,7 @@ pub struct SeenRecords {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct SeenWorkload {
-    record_id: u64,
+    record_id: RecordId,
     changed_ms: u64,
 }
 

@@ -10,6 +10,7 @@
 
 use crate::desired::{DesiredState, Event, EventKind, HostName, WorkloadState};
 use crate::diagnosis::State;
+use crate::numbers::OperationNumber;
 use crate::phase::BackupWait;
 use crate::reconciler::{Reconciler, Step, Timer, update_step};
 use crate::report::{Health, ReplicaState};
@@ -28,7 +29,7 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Rollout {
     /// Identifies the change.
-    pub number: u64,
+    pub number: OperationNumber,
     pub state: RolloutState,
     /// Why it has failed.
     pub cause: Option<String>,
@@ -63,7 +64,7 @@ impl WorkloadState {
     }
 
     /// Starts to check a new specification. It replaces a pending rollout, and keeps that one's way back.
-    pub fn start_rollout(&mut self, reverts: bool, needs_restart: bool) -> u64 {
+    pub fn start_rollout(&mut self, reverts: bool, needs_restart: bool) -> OperationNumber {
         let has_restarted = needs_restart || self.pending_rollout().is_some_and(|earlier| earlier.has_restarted);
         let backup_hosts = match self.pending_rollout() {
             Some(earlier) => earlier.backup_hosts.clone(),
@@ -158,7 +159,7 @@ impl Reconciler {
         view: &ClusterView,
         workload: &WorkloadState,
         primary: PrimaryInfo<'_>,
-        number: u64,
+        number: OperationNumber,
     ) -> Option<Result<(), String>> {
         let requirements = &workload.requirements;
         let diagnosis = view.diagnose(workload);

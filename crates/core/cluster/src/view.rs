@@ -4,21 +4,23 @@
 
 use crate::desired::{DesiredState, Host, HostName, Task, TaskKind, WorkloadName, WorkloadState};
 use crate::fitness::{Evidence, Judgements};
+use crate::numbers::OperationNumber;
 use crate::report::{HostReport, ReplicaReport, ReplicaState};
 use crate::volumes::VolumeRecord;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 
 /// The newest claim of a workload that has no known primary.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClaimState {
     /// The last generation in which the workload ran; 0 if it has never run.
-    pub generation: u64,
+    pub generation: Generation,
     /// The host of the last primary. `None` if there was none, or if no daemon has started it.
     pub host: Option<HostName>,
     /// The number of the last primary's process.
-    pub number: u64,
+    pub number: OperationNumber,
     /// Whether the claim is not released, so that a backup could still take over.
     pub is_held: bool,
 }
@@ -94,7 +96,7 @@ pub(crate) struct HostLoad {
 pub(crate) struct PrimaryInfo<'a> {
     pub(crate) host: &'a HostName,
     pub(crate) replica: &'a ReplicaReport,
-    pub(crate) generation: u64,
+    pub(crate) generation: Generation,
     /// The addresses of the primary's backups.
     pub(crate) backups: &'a [String],
     /// Whether the join of a new backup is in progress.
@@ -306,7 +308,7 @@ impl ClusterView {
     #[must_use]
     pub fn with_current_number(&self, workload: &WorkloadState) -> WorkloadState {
         let reported = self.last_reports(&workload.name).map(|(_, replica)| replica.number);
-        WorkloadState { last_number: reported.fold(workload.last_number, u64::max), ..workload.clone() }
+        WorkloadState { last_number: reported.fold(workload.last_number, Ord::max), ..workload.clone() }
     }
 }
 
@@ -319,7 +321,7 @@ mod tests {
         HostName(name.into())
     }
 
-    fn primary(generation: u64, backups: &[&str]) -> ReplicaReport {
+    fn primary(generation: Generation, backups: &[&str]) -> ReplicaReport {
         let backups = backups.iter().map(|address| (*address).into()).collect();
         let state = ReplicaState::Primary { generation, backups, slow_backups: Vec::new(), join: None, failure: None };
         ReplicaReport { state, ..ReplicaReport::default() }
@@ -335,7 +337,7 @@ mod tests {
             view.reports.insert(host(host_name), HostReport { replicas, ..HostReport::default() });
             view.alive.insert(host(host_name));
         }
-        let task = task.map(|kind| Task { number: 1, kind });
+        let task = task.map(|kind| Task { number: OperationNumber(1), kind });
         view.workloads.insert(name.clone(), WorkloadState { name, task, ..WorkloadState::default() });
         view.index();
         view.hosts.keys().filter(|host| view.is_suspect(host)).map(|host| &*host.0).collect()
@@ -343,19 +345,21 @@ mod tests {
 
     #[test]
     fn host_is_suspect_until_it_reports_the_loss_of_its_primary() {
-        let backup = ReplicaReport { state: ReplicaState::Backup { generation: 1 }, ..ReplicaReport::default() };
-        assert_eq!(suspects([primary(1, &["b"]), backup], None), "");
-        assert_eq!(suspects([primary(1, &["b"]), primary(2, &[])], None), "a");
-        assert_eq!(suspects([ReplicaReport::default(), primary(2, &[])], None), "");
-        let superseded = ReplicaReport { faults: [ReplicaFault::ClaimSuperseded].into(), ..primary(1, &["b"]) };
-        assert_eq!(suspects([superseded, primary(2, &[])], None), "");
+        let backup =
+            ReplicaReport { state: ReplicaState::Backup { generation: Generation(1) }, ..ReplicaReport::default() };
+        assert_eq!(suspects([primary(Generation(1), &["b"]), backup], None), "");
+        assert_eq!(suspects([primary(Generation(1), &["b"]), primary(Generation(2), &[])], None), "a");
+        assert_eq!(suspects([ReplicaReport::default(), primary(Generation(2), &[])], None), "");
+        let superseded =
+            ReplicaReport { faults: [ReplicaFault::ClaimSuperseded].into(), ..primary(Generation(1), &["b"]) };
+        assert_eq!(suspects([superseded, primary(Generation(2), &[])], None), "");
     }
 
     #[test]
     fn planned_move_makes_no_host_suspect() {
-        assert_eq!(suspects([primary(1, &["b"]), primary(2, &["a"])], None), "");
+        assert_eq!(suspects([primary(Generation(1), &["b"]), primary(Generation(2), &["a"])], None), "");
         for task in [TaskKind::SwitchOver { from: host("a") }, TaskKind::TestFailover { from: host("a") }] {
-            assert_eq!(suspects([primary(1, &["b"]), primary(2, &[])], Some(task)), "");
+            assert_eq!(suspects([primary(Generation(1), &["b"]), primary(Generation(2), &[])], Some(task)), "");
         }
     }
 }

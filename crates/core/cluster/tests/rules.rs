@@ -18,6 +18,7 @@ mod stores;
 mod volumes;
 mod world;
 
+use pollux_cluster::OperationNumber;
 use pollux_cluster::*;
 use std::time::Duration;
 use world::{SimCluster, host, workload_name};
@@ -173,7 +174,7 @@ fn retries_an_interrupted_start() {
     let mut cluster = SimCluster::new(5, &[("a", None)]);
     cluster.create_workload("vm", "a");
     // Simulate a power failure after the start was recorded on disk, but before the process became primary.
-    cluster.directory_mut("a", "vm").number = 1;
+    cluster.directory_mut("a", "vm").number = OperationNumber(1);
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()), "{}", cluster.describe());
     cluster.run_for(2);
     // Simulate the same failure for a later start.
@@ -347,7 +348,7 @@ fn newer_and_restored_records_stop_no_process() {
     // Simulate a store that was restored from an old copy.
     let workload = cluster.workload_mut("vm");
     workload.format = RECORD_FORMAT;
-    workload.last_number = 0;
+    workload.last_number = OperationNumber(0);
     workload.backups = Vec::new();
     cluster.run_for(20);
     assert!(cluster.backup_host("vm").is_some());

@@ -11,7 +11,7 @@ use crate::label::{DiskLabel, sidecar_path};
 use crate::volume::Volume;
 use pollux_api::DiskVersion;
 use pollux_codec::resync::FlushCount;
-use pollux_types::RequestId;
+use pollux_types::{Generation, RequestId};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -41,7 +41,7 @@ impl DiskLabel {
     /// Returns what the image with this label holds, if it is at `commit`.
     #[must_use]
     pub fn disk_version(&self, commit: Option<u64>) -> DiskVersion {
-        DiskVersion { generation: self.generation, lineage: self.lineage.clone(), commit }
+        DiskVersion { generation: Generation(self.generation), lineage: self.lineage.clone(), commit }
     }
 }
 

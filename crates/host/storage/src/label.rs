@@ -370,7 +370,7 @@ impl Labeler {
         let mut labels = Vec::new();
         for LabeledImage { path, lineage } in &mut self.images {
             if is_primary && lineage.branch != self.branch {
-                *lineage = lineage.after_takeover(self.branch, generation.0.saturating_sub(1));
+                *lineage = lineage.after_takeover(self.branch, Generation(generation.0.saturating_sub(1)));
             }
             let lineage = lineage.clone();
             let label = DiskLabel { generation: generation.0, primary: is_primary, lineage, ..self.template.clone() };
@@ -395,7 +395,7 @@ impl Labeler {
     /// `generation`. If this replica takes over again, it writes `next_branch`. Does not block.
     pub fn follow(&mut self, generation: Generation, successor_branch: BranchId, next_branch: BranchId) {
         for image in &mut self.images {
-            image.lineage = image.lineage.after_takeover(successor_branch, generation.0.saturating_sub(1));
+            image.lineage = image.lineage.after_takeover(successor_branch, Generation(generation.0.saturating_sub(1)));
         }
         self.branch = next_branch;
         self.set_generation(generation, false);

@@ -60,7 +60,7 @@ impl FakeGuest {
         let (events, inbox) = inbox();
         let image = DiskImage::open(image, false, true).expect("open the image");
         let server = image.serve(0, events).expect("start the disk thread");
-        let lineage = Lineage::default().after_start(BranchId(1), 0, 0);
+        let lineage = Lineage::default().after_start(BranchId(1), Generation(0), 0);
         server.tracker().expect("the disk is replicated").set_lineage(lineage);
         Self { server, inbox, rng_state: seed }
     }

@@ -205,7 +205,7 @@ impl LogReader<'_> {
     /// Reads the runs that have ended, and then the current one. Returns whether that was all.
     fn read_available(&mut self, info: &WorkloadInfo, is_last_attempt: bool) -> Result<bool> {
         for (index, run) in info.runs.iter().enumerate() {
-            if run.number > self.finished_run && !self.read_ended_run(info, run, info.runs.len() - index)? {
+            if run.number.0 > self.finished_run && !self.read_ended_run(info, run, info.runs.len() - index)? {
                 return Ok(false);
             }
         }
@@ -233,7 +233,7 @@ impl LogReader<'_> {
         if run.exit.is_none_or(|exit| since.is_none_or(|since| Timestamp::from_ms(exit.at_ms + 1) >= since)) {
             let container = self.lines.options.container.as_deref();
             match self.workload.daemon()?.previous_logs(&info.name, container, back).and_then(LogSession::start) {
-                Ok(session) if session.run != Some(run.number) => return Ok(false),
+                Ok(session) if session.run != Some(run.number.0) => return Ok(false),
                 Ok(session) => {
                     self.select_host(info, Some(&run.host));
                     self.read_session(session)?;
@@ -242,7 +242,7 @@ impl LogReader<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.finished_run = run.number;
+        self.finished_run = run.number.0;
         self.offset = 0;
         self.lines.end_lines()?;
         Ok(true)

@@ -11,13 +11,14 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, WorkloadRecord};
 use pollux_api::spec::Machine;
 use pollux_api::{Error, ErrorCode, Request, Spec};
-use pollux_cluster::{Attachment, DiskCopy, Lineage, SetAsideCopy, WorkloadName};
+use pollux_cluster::{Attachment, DiskCopy, Lineage, OperationNumber, RecordId, SetAsideCopy, WorkloadName};
 use pollux_fs::FileVersion;
 use pollux_fs::copy_with_digest;
 use pollux_replica::ErrorExt;
 use pollux_storage::commit::{self, DiskFormat};
 use pollux_storage::image::DiskImage;
 use pollux_storage::{label, undo};
+use pollux_types::Generation;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
@@ -121,7 +122,7 @@ impl ReplicaProcess {
     }
 
     /// Whether the directory belongs to the record with this `id`.
-    pub(crate) fn belongs_to(&self, id: u64) -> bool {
+    pub(crate) fn belongs_to(&self, id: RecordId) -> bool {
         self.saved_record().is_some_and(|record| record.id == id)
     }
 
@@ -149,10 +150,10 @@ impl ReplicaProcess {
 
     /// Removes the output of the runs that the record no longer lists.
     pub(crate) fn remove_old_run_logs(&self, record: &WorkloadRecord) {
-        let oldest = record.state.runs.first().map_or(0, |run| run.number);
+        let oldest = record.state.runs.first().map_or(OperationNumber(0), |run| run.number);
         for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
             let number = |name: &str| name.strip_prefix("run-")?.strip_suffix(".log")?.parse::<u64>().ok();
-            if entry.file_name().to_str().and_then(number).is_some_and(|number| number < oldest) {
+            if entry.file_name().to_str().and_then(number).is_some_and(|number| OperationNumber(number) < oldest) {
                 warn_unless_missing("remove", &entry.path(), fs::remove_file(entry.path()));
             }
         }
@@ -192,7 +193,7 @@ impl ReplicaProcess {
             let unlabeled = DiskCopy { predates_restore, written_ms, ..DiskCopy::default() };
             Some(match label::read(&path) {
                 Ok(Some(label)) => DiskCopy {
-                    generation: label.generation,
+                    generation: Generation(label.generation),
                     is_from_primary: label.primary,
                     is_incomplete: label.unfinished,
                     must_be_kept: label.keep,
@@ -207,10 +208,11 @@ impl ReplicaProcess {
             })
         };
         let disks = Vec::from_iter(record.state.attached.iter().map(read));
-        let labeled = disks.iter().flatten().filter(|disk| disk.generation > 0).min_by_key(|disk| disk.generation);
+        let labeled =
+            disks.iter().flatten().filter(|disk| disk.generation > Generation(0)).min_by_key(|disk| disk.generation);
         let mut copies = Vec::new();
         for (attachment, disk) in record.state.attached.iter().zip(&disks) {
-            let has_label = disk.as_ref().is_some_and(|disk| disk.generation > 0);
+            let has_label = disk.as_ref().is_some_and(|disk| disk.generation > Generation(0));
             // A copy is complete without a volume that was attached after its last run.
             match labeled.filter(|labeled| !has_label && labeled.generation <= attachment.after_generation) {
                 Some(labeled) => {
@@ -565,7 +567,7 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = HostDir(temporary.path().into());
         dir.create().unwrap();
-        let mut record = WorkloadRecord { id: 7, ..WorkloadRecord::default() };
+        let mut record = WorkloadRecord { id: RecordId(7), ..WorkloadRecord::default() };
         record.state.name = WorkloadName("web".into());
         let replica = dir.replica(&record.state.name);
         let locks = crate::host::locks::HostLocks::new(&dir);
@@ -588,12 +590,12 @@ mod tests {
         dir.create().unwrap();
         let locks = crate::host::locks::HostLocks::new(&dir);
         let [web, db] = ["web", "db"].map(|name| {
-            let mut record = WorkloadRecord { id: 7, ..WorkloadRecord::default() };
+            let mut record = WorkloadRecord { id: RecordId(7), ..WorkloadRecord::default() };
             record.state.name = WorkloadName(name.into());
             locks.directories().prepare(&record, None).unwrap();
             dir.replica(&record.state.name)
         });
-        assert!(web.belongs_to(7));
+        assert!(web.belongs_to(RecordId(7)));
         let [own, other] =
             [&web, &db].map(|replica| fs::read_to_string(replica.directory().join(RECORD_FILE)).unwrap());
         for forged in [own.replace("web", "db"), own.lines().next().unwrap().into(), other] {

@@ -15,8 +15,9 @@ use pollux_api::StoreFault;
 use pollux_api::{
     Error, ErrorCode, ExitRecord, Launch, LaunchRole, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths,
 };
-use pollux_cluster::{JoinProgress, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_cluster::{JoinProgress, OperationNumber, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
+use pollux_types::Generation;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
@@ -41,7 +42,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// The content of the file `last`, which describes the newest process that was started here.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct StartRecord {
-    number: u64,
+    number: OperationNumber,
     is_backup: bool,
     /// Valid only while the lock is held.
     pid: u32,
@@ -53,7 +54,7 @@ struct StartRecord {
 /// running then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct WaitRecord {
-    number: u64,
+    number: OperationNumber,
     /// `None` if a signal has killed the process.
     status: Option<i32>,
 }
@@ -76,7 +77,7 @@ impl HostDir {
 }
 
 /// The file with the output of the run whose last primary had this number.
-pub(crate) fn run_log_name(number: u64) -> String {
+pub(crate) fn run_log_name(number: OperationNumber) -> String {
     format!("run-{number}.log")
 }
 
@@ -147,7 +148,7 @@ impl ReplicaProcess {
     }
 
     /// Starts `pollux replica` as process `number`, unless a process is running.
-    pub(crate) fn launch(&self, number: u64, launch: &Launch) -> Result<(), Error> {
+    pub(crate) fn launch(&self, number: OperationNumber, launch: &Launch) -> Result<(), Error> {
         let failed = |error: io::Error| Error::new(ErrorCode::Failed, format!("cannot start a replica: {error}"));
         let file = self.directory.join(paths::LAUNCH_FILE);
         let digest = launch.write(&file).map_err(failed)?;
@@ -167,7 +168,7 @@ impl ReplicaProcess {
     }
 
     /// Starts `command` as process `number`. Returns false if a process is running.
-    fn start(&self, number: u64, is_backup: bool, mut command: Command) -> io::Result<bool> {
+    fn start(&self, number: OperationNumber, is_backup: bool, mut command: Command) -> io::Result<bool> {
         let Some(lock) = self.try_lock(FlockOperation::NonBlockingLockExclusive)? else { return Ok(false) };
         // The daemon keeps the lock until it has recorded the exit, so a free lock implies a current `end` file.
         let daemon_lock = lock.try_clone()?;
@@ -197,7 +198,7 @@ impl ReplicaProcess {
         Ok(true)
     }
 
-    fn record_exit(&self, number: u64, mut child: Child) {
+    fn record_exit(&self, number: OperationNumber, mut child: Child) {
         let result =
             child.wait().and_then(|status| self.write_json("end", &WaitRecord { number, status: status.code() }));
         if let Err(error) = result {
@@ -207,7 +208,7 @@ impl ReplicaProcess {
 
     /// Returns how the dead process `number` has ended. A killed process has not failed: it is treated like one whose
     /// host has died.
-    fn exit_record(&self, number: u64) -> Option<ExitRecord> {
+    fn exit_record(&self, number: OperationNumber) -> Option<ExitRecord> {
         match ExitRecord::read(&self.directory) {
             Ok(Some(record)) => return Some(record),
             Ok(None) => {}
@@ -277,7 +278,7 @@ impl ReplicaProcess {
     }
 
     /// Asks process `number` to exit. The process refuses if the workload depends on it.
-    pub(crate) fn request_exit(&self, number: u64) {
+    pub(crate) fn request_exit(&self, number: OperationNumber) {
         match self.call(ReplicaRequest::Leave) {
             Err(error) if error.code == ErrorCode::Unreachable && !self.is_listening() => self.kill(number),
             response => tracing::debug!(workload = %self.name, ?response, "asked a replica to leave"),
@@ -285,12 +286,12 @@ impl ReplicaProcess {
     }
 
     /// Sends SIGKILL to process `number`, if that is the running one.
-    pub(crate) fn kill(&self, number: u64) {
+    pub(crate) fn kill(&self, number: OperationNumber) {
         self.signal(Some(number), Signal::KILL);
     }
 
     /// Sends a signal to the running process, if it has this `number` or none is given.
-    pub(crate) fn signal(&self, number: Option<u64>, signal: Signal) {
+    pub(crate) fn signal(&self, number: Option<OperationNumber>, signal: Signal) {
         let started: StartRecord = self.read_json("last");
         let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid
@@ -338,7 +339,7 @@ fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
 }
 
 fn state_of(status: &ReplicaStatus) -> ReplicaState {
-    let generation = status.generation;
+    let generation = Generation(status.generation);
     match status.role {
         Role::Starting | Role::Halted => ReplicaState::Starting,
         Role::Waiting => ReplicaState::Waiting,
@@ -396,13 +397,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = process(directory.path());
         let second = process(directory.path());
-        assert!(first.start(3, false, shell("exec sleep 1000")).unwrap());
-        assert!(!second.start(4, false, shell("true")).unwrap());
+        assert!(first.start(OperationNumber(3), false, shell("exec sleep 1000")).unwrap());
+        assert!(!second.start(OperationNumber(4), false, shell("true")).unwrap());
         let (report, _) = second.observe();
-        assert_eq!((report.number, report.state), (3, ReplicaState::Starting));
-        second.kill(4);
+        assert_eq!((report.number, report.state), (OperationNumber(3), ReplicaState::Starting));
+        second.kill(OperationNumber(4));
         assert!(!second.is_dead());
-        second.kill(3);
+        second.kill(OperationNumber(3));
         wait_for(&second, &ReplicaState::Absent);
     }
 
@@ -410,15 +411,15 @@ mod tests {
     fn replica_cannot_direct_a_signal_to_another_process() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, false, shell("exec sleep 1000")).unwrap());
+        assert!(process.start(OperationNumber(1), false, shell("exec sleep 1000")).unwrap());
         let own: StartRecord = process.read_json("last");
         let mut other = shell("exec sleep 1000").spawn().unwrap();
         process.write_json("last", &StartRecord { pid: other.id(), ..own }).unwrap();
-        process.kill(1);
+        process.kill(OperationNumber(1));
         kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
         assert_eq!(std::os::unix::process::ExitStatusExt::signal(&other.wait().unwrap()), Some(Signal::TERM.as_raw()));
         process.write_json("last", &own).unwrap();
-        process.kill(1);
+        process.kill(OperationNumber(1));
         wait_for(&process, &ReplicaState::Absent);
     }
 
@@ -426,12 +427,12 @@ mod tests {
     fn listening_process_without_response_is_unresponsive() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, false, shell("exec sleep 1000")).unwrap());
+        assert!(process.start(OperationNumber(1), false, shell("exec sleep 1000")).unwrap());
         let socket = std::os::unix::net::UnixListener::bind(process.socket()).unwrap();
         assert_eq!(process.observe().0.state, ReplicaState::Unresponsive);
         drop(socket);
         wait_for(&process, &ReplicaState::Starting);
-        process.request_exit(1);
+        process.request_exit(OperationNumber(1));
         wait_for(&process, &ReplicaState::Absent);
     }
 
@@ -439,11 +440,11 @@ mod tests {
     fn failed_process_reports_its_error_or_else_its_status() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, false, shell("exit 101")).unwrap());
+        assert!(process.start(OperationNumber(1), false, shell("exit 101")).unwrap());
         wait_for(&process, &ReplicaState::Failed { cause: "the replica has exited with status 101".into() });
         ExitRecord::Failed(Error::new(ErrorCode::NotFound, "no kernel")).write(directory.path()).unwrap();
         assert_eq!(process.observe().0.state, ReplicaState::Failed { cause: "no kernel".into() });
-        assert!(process.start(2, false, shell("true")).unwrap());
+        assert!(process.start(OperationNumber(2), false, shell("true")).unwrap());
         wait_for(&process, &ReplicaState::Absent);
     }
 }

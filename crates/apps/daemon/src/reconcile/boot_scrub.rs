@@ -5,7 +5,7 @@
 use crate::host::config::HostDir;
 use crate::reconcile::Daemon;
 use crate::store::records::{self, Store, WorkloadRecord};
-use pollux_cluster::{HostFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_cluster::{HostFault, OperationNumber, ReplicaReport, ReplicaState, WorkloadName};
 use std::fs;
 use std::io::ErrorKind;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -18,9 +18,9 @@ const INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Why a pass is made. A pass for a start or a failure is made once for each number of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Occasion {
-    Start(u64),
+    Start(OperationNumber),
     /// The next join of this primary sends its own files.
-    FailedJoin(u64),
+    FailedJoin(OperationNumber),
     Routine,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct BootScrub {
     last: Option<Occasion>,
     due_at: Option<Instant>,
     /// The number of the process that had a damaged file open.
-    affected_process: Option<u64>,
+    affected_process: Option<OperationNumber>,
 }
 
 /// Whether the request that has created the workload has just received its files, and it has not run yet.
@@ -49,7 +49,7 @@ fn is_first_run(record: &WorkloadRecord) -> bool {
 
 impl BootScrub {
     /// Whether the files may be used for the start `number`.
-    pub(crate) fn allows_start(&self, record: &WorkloadRecord, number: u64) -> bool {
+    pub(crate) fn allows_start(&self, record: &WorkloadRecord, number: OperationNumber) -> bool {
         is_first_run(record) || self.last == Some(Occasion::Start(number))
     }
 
@@ -79,7 +79,7 @@ impl BootScrub {
     }
 
     /// Returns why a pass should start now. `start` is the number of the pending start on this host.
-    fn next_occasion(&mut self, start: Option<u64>, report: &ReplicaReport) -> Option<Occasion> {
+    fn next_occasion(&mut self, start: Option<OperationNumber>, report: &ReplicaReport) -> Option<Occasion> {
         if self.running.is_some() {
             return None;
         }

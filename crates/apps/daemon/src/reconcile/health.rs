@@ -14,7 +14,7 @@ use crate::state::SharedState;
 use pollux_api::spec::{Container, HealthCheck};
 use pollux_api::{ContainerState, ContainerStatus, Spec};
 use pollux_api::{ExecEvent, ExecRequest, Health, ProtectionState, ReplicaRequest, StreamRequest, WorkloadClient};
-use pollux_cluster::WorkloadName;
+use pollux_cluster::{OperationNumber, WorkloadName};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -33,14 +33,14 @@ const CRASH_LOOP_FAILURES: u32 = 3;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Subject {
     /// The number of the replica's process.
-    number: u64,
+    number: OperationNumber,
     check: HealthCheck,
     /// The name of a container, and the number of its start.
     container: Option<(String, u32)>,
 }
 
 /// Returns the checks that apply now to the process `number`, whose containers are in these states.
-pub(crate) fn subjects(number: u64, spec: &Spec, states: &[ContainerStatus]) -> Vec<Subject> {
+pub(crate) fn subjects(number: OperationNumber, spec: &Spec, states: &[ContainerStatus]) -> Vec<Subject> {
     let mut subjects =
         Vec::from_iter(spec.health_check().map(|check| Subject { number, check: check.clone(), container: None }));
     for state in states.iter().filter(|state| state.state == ContainerState::Running) {

@@ -10,7 +10,9 @@ use crate::reconcile::watch::ReplicaWatch;
 use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
-use pollux_cluster::{ClusterView, DesiredState, HostName, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_cluster::{
+    ClusterView, DesiredState, HostName, OperationNumber, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName,
+};
 use pollux_replica::error_line;
 use pollux_types::Generation;
 use std::collections::BTreeSet;
@@ -26,21 +28,21 @@ const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A process that could not be started.
 #[derive(Clone, Debug)]
 pub(crate) struct StartFailure {
-    pub(crate) number: u64,
+    pub(crate) number: OperationNumber,
     pub(crate) cause: String,
 }
 
 /// The result of comparing a primary's claim with the store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClaimCheck {
-    number: u64,
-    generation: u64,
+    number: OperationNumber,
+    generation: Generation,
     pub(crate) fault: Option<ReplicaFault>,
 }
 
 impl ClaimCheck {
     /// Whether the check was made for process `number` as the primary of `generation`.
-    pub(crate) fn applies_to(&self, number: u64, generation: u64) -> bool {
+    pub(crate) fn applies_to(&self, number: OperationNumber, generation: Generation) -> bool {
         self.number == number && self.generation == generation
     }
 }
@@ -48,7 +50,7 @@ impl ClaimCheck {
 /// Process `number` has received the settings of the record with the change time `changed_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct AppliedSettings {
-    number: u64,
+    number: OperationNumber,
     changed_ms: u64,
 }
 
@@ -68,7 +70,7 @@ pub(crate) struct LocalReplica {
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.
-    reported_space: Option<(u64, SpaceLimits)>,
+    reported_space: Option<(OperationNumber, SpaceLimits)>,
     missing_files: Vec<(PathBuf, u64)>,
     fetch: Option<(JoinHandle<()>, Instant)>,
     /// Set once no host could supply a boot file, until this host has them all.
@@ -261,14 +263,14 @@ impl<S: Store> Daemon<S> {
             if is_handing_over || (local.claim_check.is_some_and(is_valid) && !is_doubtful) {
                 continue;
             }
-            let fault = claim_fault(&mut self.store, name, &own, Generation(generation))?;
+            let fault = claim_fault(&mut self.store, name, &own, generation)?;
             // The replica may have handed over since it was observed, and is then about to be the backup.
             if fault == Some(ReplicaFault::ClaimSuperseded)
                 && self
                     .dir
                     .replica(name)
                     .status()
-                    .is_ok_and(|status| !status.role.is_primary() || status.generation != generation)
+                    .is_ok_and(|status| !status.role.is_primary() || status.generation != generation.0)
             {
                 continue;
             }

@@ -12,9 +12,10 @@ use pollux_api::shared_port;
 use pollux_api::spec::DiskMode;
 use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
-use pollux_cluster::{Event, EventKind, Step, VolumeRecord, WorkloadName, WorkloadState};
+use pollux_cluster::{Event, EventKind, OperationNumber, Step, VolumeRecord, WorkloadName, WorkloadState};
 use pollux_replica::ErrorExt;
 use pollux_storage::label;
+use pollux_types::Generation;
 use std::path::Path;
 use std::{fs, io};
 
@@ -24,7 +25,7 @@ fn to_api_error(error: io::Error) -> Error {
 
 /// The name under which a workload's backup accepts connections. Its own name could be too long for a socket's path.
 fn peer_name(record: &WorkloadRecord) -> String {
-    format!("{:x}", record.id)
+    format!("{:x}", record.id.0)
 }
 
 impl<S: Store> Daemon<S> {
@@ -91,11 +92,11 @@ impl<S: Store> Daemon<S> {
                 }
             }
             Step::RestoreClaim { generation } => {
-                let number = self.replicas.get(name).map_or(0, |local| local.report.number);
+                let number = self.replicas.get(name).map_or(OperationNumber(0), |local| local.report.number);
                 // No process has the ID 0, so no replica takes this holder for its predecessor.
                 let placeholder = format!("{}-0-0", ReplicaId { host: self.config.name.clone(), number });
                 self.forget_claim(name);
-                call(&process, ReplicaRequest::RestoreClaim { generation, placeholder })?;
+                call(&process, ReplicaRequest::RestoreClaim { generation: generation.0, placeholder })?;
             }
             Step::AddBackup { address, has_boot_files } => {
                 self.write_report(true)?;
@@ -212,7 +213,7 @@ impl<S: Store> Daemon<S> {
         Ok(decision == pollux_arbiter::Decision::Won)
     }
 
-    fn record_start(&mut self, name: &WorkloadName, number: u64, result: Result<(), Error>) {
+    fn record_start(&mut self, name: &WorkloadName, number: OperationNumber, result: Result<(), Error>) {
         let failure = result.err().map(|error| StartFailure { number, cause: error.to_line() });
         if let Some(failure) = &failure {
             tracing::warn!(workload = %name, "{}", failure.cause);
@@ -234,7 +235,12 @@ impl<S: Store> Daemon<S> {
         events::log_set_aside(&mut self.store, &self.config.name, name, directory, reason)
     }
 
-    fn start_backup(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+    fn start_backup(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        number: OperationNumber,
+    ) -> Result<(), Error> {
         let _space = self.shared.space.reserve_backup(&self.view, record)?;
         self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
         // The reconciler cannot judge disks of which some are missing, or have another size.
@@ -252,11 +258,16 @@ impl<S: Store> Daemon<S> {
         self.launch(record, spec, number, role, Vec::new())
     }
 
-    fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+    fn start_primary(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        number: OperationNumber,
+    ) -> Result<(), Error> {
         let state = &record.state;
         let mut spec = record.launch_spec(&self.dir)?;
-        let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
-        if generation > 0 {
+        let generation = self.view.claims.get(&state.name).map_or(Generation(0), |claim| claim.generation);
+        if generation > Generation(0) {
             spec.machine.clear_snapshot();
         }
         self.shared.locks.directories().prepare(record, None).map_err(to_api_error)?;
@@ -279,13 +290,13 @@ impl<S: Store> Daemon<S> {
         let reported = self.view.replica(&self.config.name, &state.name).and_then(|replica| replica.copy.as_ref());
         let is_compared =
             process.read_copy(record, true).map(|copy| copy.generation) == reported.map(|copy| copy.generation);
-        let is_recovered = generation > 0 && generation == state.recovered_generation;
+        let is_recovered = generation > Generation(0) && generation == state.recovered_generation;
         let disks = spec.machine.disks().into_iter().filter(|disk| match disk.mode {
             DiskMode::Replicated => is_recovered || is_compared,
             DiskMode::Shared => is_recovered,
         });
         let labels = disks.filter_map(|disk| label::read(&process.directory().join(disk.path)).ok()?);
-        let is_unusual = |label: &label::DiskLabel| label.generation != generation || label.unfinished;
+        let is_unusual = |label: &label::DiskLabel| label.generation != generation.0 || label.unfinished;
         let allowed = labels
             .filter(is_unusual)
             .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
@@ -295,7 +306,7 @@ impl<S: Store> Daemon<S> {
         self.launch(record, spec, number, role, allowed)
     }
 
-    fn replica_address(&self, record: &WorkloadRecord, number: u64) -> String {
+    fn replica_address(&self, record: &WorkloadRecord, number: OperationNumber) -> String {
         format!("{}/{}.{number}", self.config.address, peer_name(record))
     }
 
@@ -304,7 +315,7 @@ impl<S: Store> Daemon<S> {
         &self,
         record: &WorkloadRecord,
         spec: Spec,
-        number: u64,
+        number: OperationNumber,
         role: LaunchRole,
         allow_stale_disks: Vec<LabelId>,
     ) -> Result<(), Error> {

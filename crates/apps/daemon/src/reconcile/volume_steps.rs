@@ -230,7 +230,7 @@ impl<S: Store> Daemon<S> {
         copies: &mut VolumeCopies,
         name: &WorkloadName,
         attachment: &Attachment,
-        generation: u64,
+        generation: Generation,
         is_from_primary: bool,
     ) -> StepResult {
         let Some(record) = self.records.known_workload(name) else { return Ok(()) };
@@ -240,8 +240,8 @@ impl<S: Store> Daemon<S> {
         let _no_start = process.prevent_start()?.ok_or_else(|| format!("a replica of {name} is running"))?;
         process.require_saved(attachment)?;
         let store_url = self.store_mover.location().url.parse()?;
-        let mut new = DiskLabel::new(&name.0, Generation(generation), &self.store.id().to_string(), &store_url);
-        new.primary = is_from_primary && generation > 0;
+        let mut new = DiskLabel::new(&name.0, generation, &self.store.id().to_string(), &store_url);
+        new.primary = is_from_primary && generation > Generation(0);
         Ok(copies.relabel(name, attachment, new)?)
     }
 
@@ -254,7 +254,7 @@ impl<S: Store> Daemon<S> {
     ) -> StepResult {
         let volume = self.view.volumes[&key.name].clone();
         // A new owner changes only the generation.
-        let work = Work::Fetch(DiskVersion { generation: 0, ..volume.content.version.clone() });
+        let work = Work::Fetch(DiskVersion { generation: Generation(0), ..volume.content.version.clone() });
         if self.volume_work.is_doing(key, &work) {
             if let Some(WorkResult { integrity, staging: Some(staging) }) = self.volume_work.take_result(key)? {
                 self.install(copies, key, &staging, integrity)?;

@@ -242,7 +242,7 @@ impl<S: Store> Handler<S> {
         let output = local
             .or_else(|| peers.find_map(from_peer))
             .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
-        send_log(client, run.number, OutputRecord::decode_log(&output, container))
+        send_log(client, run.number.0, OutputRecord::decode_log(&output, container))
             .map_err(|error| Error::from_chain(&error))
     }
 }

@@ -20,8 +20,8 @@ use crate::store_mover::{StoreMover, built_in_url};
 use pollux_api::spec::{Console, Machine, Strategy};
 use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, StoreMoveRequest, Task};
 use pollux_cluster::{
-    ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, RECORD_FORMAT, Requested, StoreStatus,
-    TaskKind, WorkloadState,
+    ClusterView, DesiredState, DiskVersion, Event, EventKind, HostName, OperationNumber, RECORD_FORMAT, Requested,
+    StoreStatus, TaskKind, WorkloadState,
 };
 use pollux_replica::ErrorExt;
 use pollux_store::StoreUrl;
@@ -372,8 +372,9 @@ impl<S: Store> Handler<S> {
         // records are still in the store.
         let latest_claim =
             self.store.latest_claim(name).map_err(|error| create_error(error.to_string()).with_hint_of(&error))?;
-        let base_number = latest_claim.as_ref().and_then(ReplicaId::from_claim).map_or(0, |id| id.number);
-        let base_number = base_number.max(removed.map_or(0, |removed| removed.state.last_number));
+        let base_number =
+            latest_claim.as_ref().and_then(ReplicaId::from_claim).map_or(OperationNumber(0), |id| id.number);
+        let base_number = base_number.max(removed.map_or(OperationNumber(0), |removed| removed.state.last_number));
         let state = WorkloadState {
             format: RECORD_FORMAT,
             name: records::name(name)?,
@@ -445,7 +446,7 @@ impl<S: Store> Handler<S> {
                 return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
             }
             let from = from.clone();
-            let backup_number = state.backups.first().map_or(0, |backup| backup.number);
+            let backup_number = state.backups.first().map_or(OperationNumber(0), |backup| backup.number);
             let kind = match task.clone() {
                 Task::Switchover => TaskKind::SwitchOver { from },
                 Task::Migrate { side: Side::Primary, to } => TaskKind::MovePrimary { to },
@@ -499,7 +500,7 @@ mod tests {
     /// Returns a cluster in which the workload runs on `a` and is still protected by `b`, while `c` has been chosen for
     /// its next backup.
     fn sample_cluster() -> (ClusterView, WorkloadRecord) {
-        let backups = vec![BackupAssignment { host: host("c"), number: 3, address: None }];
+        let backups = vec![BackupAssignment { host: host("c"), number: OperationNumber(3), address: None }];
         let workload = WorkloadState {
             name: WorkloadName("vm".into()),
             requested: Requested { desired: DesiredState::Running, ..Requested::default() },
@@ -510,14 +511,16 @@ mod tests {
         let mut view = ClusterView::default();
         let primary = ReplicaState::Primary {
             slow_backups: Vec::new(),
-            generation: 1,
+            generation: pollux_types::Generation(1),
             backups: vec!["b:1".into()],
             join: None,
             failure: None,
         };
-        for (name, state) in
-            [("a", primary), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
-        {
+        for (name, state) in [
+            ("a", primary),
+            ("b", ReplicaState::Backup { generation: pollux_types::Generation(1) }),
+            ("c", ReplicaState::Absent),
+        ] {
             let replica = (workload.name.clone(), ReplicaReport { state, ..ReplicaReport::default() });
             view.hosts.insert(host(name), Host { name: host(name), ..Host::default() });
             view.reports.insert(host(name), HostReport { replicas: [replica].into(), ..HostReport::default() });

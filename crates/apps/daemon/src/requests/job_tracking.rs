@@ -8,8 +8,8 @@ use crate::store::events;
 use crate::store::records::{self, Store, WorkloadRecord};
 use pollux_api::{Diagnosis, Error, ErrorCode, Job, JobState, RolloutState, Side, State, WorkloadInfo};
 use pollux_cluster::{
-    ClusterView, Departure, DesiredState, Event, EventKind, HostFault, HostName, RETURN_TIMEOUT, TaskKind, TaskResult,
-    WorkloadName, WorkloadState,
+    ClusterView, Departure, DesiredState, Event, EventKind, HostFault, HostName, OperationNumber, RETURN_TIMEOUT,
+    RecordId, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
@@ -131,7 +131,12 @@ impl Tracker {
     }
 
     /// Returns whether rollout `number` has succeeded. After a revert, fails once the previous version runs.
-    fn check_rollout(&mut self, info: &WorkloadInfo, number: u64, elapsed: Duration) -> Result<bool, Error> {
+    fn check_rollout(
+        &mut self,
+        info: &WorkloadInfo,
+        number: OperationNumber,
+        elapsed: Duration,
+    ) -> Result<bool, Error> {
         let Some(rollout) = info.rollout.as_ref().filter(|rollout| rollout.number == number) else {
             return Err(self.error("another command has changed it again"));
         };
@@ -171,7 +176,7 @@ impl Tracker {
         handler: &Handler<S>,
         view: &ClusterView,
         record: &WorkloadRecord,
-        id: u64,
+        id: RecordId,
     ) -> Result<bool, Error> {
         let state = &record.state;
         let is_deleted = state.requested.desired == DesiredState::Deleted;
@@ -372,7 +377,7 @@ fn find_port_fault<'a>(view: &'a ClusterView, name: &str) -> Option<(&'a HostNam
 /// Withdraws the task `number`, or returns why it is too late.
 ///
 /// A primary hands over as soon as the record has the address of a backup on the destination.
-fn cancel_task(state: &mut WorkloadState, number: u64) -> Result<(), &'static str> {
+fn cancel_task(state: &mut WorkloadState, number: OperationNumber) -> Result<(), &'static str> {
     let task = state.task.as_ref().filter(|task| task.number == number).ok_or("its task is done")?;
     if let TaskKind::MovePrimary { to } = &task.kind {
         let is_destination_ready = state.backup_on(to).is_some_and(|backup| backup.address.is_some());
@@ -394,16 +399,16 @@ mod tests {
     fn migration_can_be_cancelled_only_until_its_handover_may_begin() {
         let to = HostName("b".into());
         let mut state = WorkloadState {
-            task: Some(Task { number: 3, kind: TaskKind::MovePrimary { to: to.clone() } }),
-            backups: vec![BackupAssignment { host: to.clone(), number: 4, address: None }],
+            task: Some(Task { number: OperationNumber(3), kind: TaskKind::MovePrimary { to: to.clone() } }),
+            backups: vec![BackupAssignment { host: to.clone(), number: OperationNumber(4), address: None }],
             ..WorkloadState::default()
         };
-        assert_eq!(cancel_task(&mut state.clone(), 3), Ok(()));
+        assert_eq!(cancel_task(&mut state.clone(), OperationNumber(3)), Ok(()));
         state.backups[0].address = Some("b:1".into());
-        assert!(cancel_task(&mut state, 3).is_err());
+        assert!(cancel_task(&mut state, OperationNumber(3)).is_err());
         state.backups.clear();
         state.home = to;
-        assert!(cancel_task(&mut state, 3).is_err());
+        assert!(cancel_task(&mut state, OperationNumber(3)).is_err());
         assert!(state.task.is_some());
     }
 }

@@ -4,6 +4,7 @@
 
 use crate::store::records;
 use pollux_api::{Error, ErrorCode, Job, JobState};
+use pollux_cluster::{OperationNumber, RecordId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
@@ -22,14 +23,14 @@ pub(crate) enum Goal {
     /// The workload runs with its backups and its strategy; or it is not meant to run.
     Configured,
     /// The rollout with this number has succeeded, and the workload runs with its backups.
-    Changed(u64),
+    Changed(OperationNumber),
     /// The workload runs, if necessary without a backup.
     Recovered,
     Stopped,
     /// The workload whose record has this ID is gone.
-    Removed(u64),
+    Removed(RecordId),
     /// The task with this number is done, and the workload has its backups again.
-    Task(u64),
+    Task(OperationNumber),
     /// The host has no replicas, and these workloads, which had one there, have their backups again.
     Drained(BTreeSet<String>),
 }
@@ -39,7 +40,7 @@ pub(crate) enum Goal {
 pub(crate) enum Undo {
     Start,
     Protect,
-    Task(u64),
+    Task(OperationNumber),
     Drain,
 }
 

@@ -22,6 +22,7 @@ use pollux_cluster::{ClusterView, DesiredState, DiskFormat, HostName, VolumeReco
 use pollux_replica::ErrorExt;
 use pollux_storage::resync::session;
 use pollux_storage::volume::{Volume, VolumeError};
+use pollux_types::Generation;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -185,7 +186,7 @@ impl<S: Store> Handler<S> {
         if is_write && user.state.requested.desired != DesiredState::Stopped {
             return Err(not_stopped(name, workload));
         }
-        if is_write && claim.generation == 0 && user.spec.machine.snapshot().is_some() {
+        if is_write && claim.generation == Generation(0) && user.spec.machine.snapshot().is_some() {
             return Err(refusal("it will start from a snapshot, whose memory must match the volume"));
         }
         if user.state.needs_volume_exchange() {

@@ -12,8 +12,8 @@ use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_cluster::{
-    Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, Requirements,
-    RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
+    Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, RecordId,
+    Requirements, RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
 };
 use pollux_replica::ErrorExt;
 use serde::de::DeserializeOwned;
@@ -117,7 +117,7 @@ impl TokenRecord {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct WorkloadRecord {
     /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
-    pub(crate) id: u64,
+    pub(crate) id: RecordId,
     /// Milliseconds since 1970.
     pub(crate) created_ms: u64,
     /// The desired state and the reconciler's decisions.
@@ -172,7 +172,7 @@ impl WorkloadRecord {
     ) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = directory_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
-        let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
+        let id = RecordId(u64::from_le_bytes(pollux_store::random::random_bytes()?));
         Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests, ..Self::default() })
     }
 

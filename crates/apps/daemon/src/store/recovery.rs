@@ -33,8 +33,8 @@ pub(crate) fn execute(
     }
     // The claims of a removed workload with this name count too.
     let known = latest.as_ref().map_or(0, |latest| latest.generation.0);
-    let recovery = Recovery { generation: (*generation).max(known + 1), ..recovery.clone() };
-    if recovery.generation - known > MAX_SKIPPED_GENERATIONS {
+    let recovery = Recovery { generation: (*generation).max(Generation(known + 1)), ..recovery.clone() };
+    if recovery.generation.0 - known > MAX_SKIPPED_GENERATIONS {
         return Err(recover_error(name, format!("a host reports generation {generation}, which cannot be right")));
     }
     records::modify_workload(store, key, name, |record| {
@@ -46,7 +46,7 @@ pub(crate) fn execute(
         Ok(())
     })?;
     let holder = format!("{}-0-{}", ReplicaId { host: host.clone(), number: *number }, records::now_ms());
-    let decision = store.reassign(name, latest.as_ref(), Generation(recovery.generation), &holder);
+    let decision = store.reassign(name, latest.as_ref(), recovery.generation, &holder);
     if decision.map_err(store_unavailable)? != Decision::Won {
         return Err(changed());
     }

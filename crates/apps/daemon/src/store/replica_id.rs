@@ -9,7 +9,8 @@
 //! Invariant: every valid host name gives an ID that fits into a claim without truncation.
 
 use pollux_arbiter::{Claim, MAX_NAME_BYTES, NameError, validate_name};
-use pollux_cluster::{ClaimState, HostName, WorkloadState};
+use pollux_cluster::{ClaimState, HostName, OperationNumber, WorkloadState};
+use pollux_types::Generation;
 use std::fmt;
 
 /// The longest host name in bytes. It leaves room in a claim for the largest numbers.
@@ -44,7 +45,7 @@ pub fn check_host_name(name: &str) -> Result<(), HostNameError> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReplicaId {
     pub(crate) host: HostName,
-    pub(crate) number: u64,
+    pub(crate) number: OperationNumber,
 }
 
 impl fmt::Display for ReplicaId {
@@ -59,7 +60,7 @@ impl ReplicaId {
         // The ID is followed by the process ID and the start time.
         let id = holder.strip_prefix(PREFIX)?.rsplitn(3, '-').nth(2)?;
         let (host, number) = id.rsplit_once('.')?;
-        Some(Self { host: HostName(host.into()), number: number.parse().ok()? })
+        Some(Self { host: HostName(host.into()), number: OperationNumber(number.parse().ok()?) })
     }
 
     /// Returns the ID of the claim's holder, or of the last holder if the claim was released.
@@ -83,9 +84,9 @@ pub(crate) fn claim_state(latest_claim: Option<&Claim>, workload: &WorkloadState
     if id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)) {
         return ClaimState::default();
     }
-    let (host, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
+    let (host, number) = id.map_or((None, OperationNumber(0)), |id| (Some(id.host), id.number));
     let is_held = !claim.is_tombstone();
-    ClaimState { generation: claim.generation.0.saturating_sub(u64::from(!is_held)), host, number, is_held }
+    ClaimState { generation: Generation(claim.generation.0.saturating_sub(u64::from(!is_held))), host, number, is_held }
 }
 
 #[cfg(test)]
@@ -100,7 +101,7 @@ mod tests {
     #[test]
     fn parses_only_holders_started_by_a_daemon() {
         let host = |holder| ReplicaId::from_holder(holder).map(|id| (id.host.0, id.number));
-        assert_eq!(host("at.rack-1.a.17-4711-99"), Some(("rack-1.a".into(), 17)));
+        assert_eq!(host("at.rack-1.a.17-4711-99"), Some(("rack-1.a".into(), OperationNumber(17))));
         assert_eq!(host("rack-1-4711-99"), None, "the process was started manually");
         assert_eq!(host("at.a-4711-99"), None);
         assert_eq!(host("at."), None);
@@ -110,7 +111,7 @@ mod tests {
     fn id_round_trips_through_a_claim() {
         for name in ["a", "rack_1.node-2", &"x".repeat(MAX_HOST_NAME_BYTES)] {
             assert_eq!(check_host_name(name), Ok(()));
-            let id = ReplicaId { host: HostName(name.into()), number: u64::MAX };
+            let id = ReplicaId { host: HostName(name.into()), number: OperationNumber(u64::MAX) };
             let holder = holder(&id.to_string(), 4_194_304, 9_000_000_000_000_000_000);
             let workload = "castor".into();
             let generation = Default::default();
@@ -138,11 +139,16 @@ mod tests {
         let tombstone = Claim::tombstone("castor", held.generation, &holder);
         let state_of =
             |base_number, claim| claim_state(Some(claim), &WorkloadState { base_number, ..WorkloadState::default() });
-        let released = ClaimState { generation: 0, host: Some(local_host), number: 7, is_held: false };
-        assert_eq!(state_of(6, &held), ClaimState { is_held: true, ..released.clone() });
-        assert_eq!(state_of(6, &tombstone), released);
+        let released = ClaimState {
+            generation: Generation(0),
+            host: Some(local_host),
+            number: OperationNumber(7),
+            is_held: false,
+        };
+        assert_eq!(state_of(OperationNumber(6), &held), ClaimState { is_held: true, ..released.clone() });
+        assert_eq!(state_of(OperationNumber(6), &tombstone), released);
         for claim in [&held, &tombstone] {
-            assert_eq!(state_of(7, claim), ClaimState::default());
+            assert_eq!(state_of(OperationNumber(7), claim), ClaimState::default());
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::view::ClusterView;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 
 /// Identifies a volume among all that have ever had its name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -56,7 +57,7 @@ impl LocalCopy {
     pub fn reason_to_keep(&self, host: &HostName, volume: &VolumeRecord, integrity: Integrity) -> Option<String> {
         assert_ne!(integrity, Integrity::Unverified, "a new copy is read back before it replaces another");
         // The new copy is not labeled for a workload yet.
-        let version = DiskVersion { generation: 0, ..volume.content.version.clone() };
+        let version = DiskVersion { generation: Generation(0), ..volume.content.version.clone() };
         self.to_entry(volume.copies.get(host))?.reason_to_keep(&VolumeCopy { version, integrity })
     }
 }
@@ -133,7 +134,7 @@ pub enum VolumeStep {
     Relabel {
         workload: WorkloadName,
         attachment: Attachment,
-        generation: u64,
+        generation: Generation,
         is_from_primary: bool,
     },
     Delete,

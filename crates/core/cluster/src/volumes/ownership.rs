@@ -7,12 +7,14 @@ use super::local::LocalCopy;
 use super::record::{Attachment, Integrity, Owner, VolumeRecord};
 use crate::desired::{DesiredState, WorkloadState};
 use crate::diagnosis::{Problem, recover_hint};
+use crate::numbers::OperationNumber;
 use crate::reconciler::{Reconciler, Step, update_step};
 use crate::start::REPORT_DELAY;
 use crate::view::{ClaimState, ClusterView};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 
 impl WorkloadState {
     /// Returns the names of the volumes that it should have, in slot order.
@@ -31,7 +33,7 @@ impl WorkloadState {
 
 impl VolumeRecord {
     /// Records that the content has all writes of the owner, whose last generation is `generation`.
-    pub(crate) fn seal(&mut self, generation: u64, now_ms: u64) {
+    pub(crate) fn seal(&mut self, generation: Generation, now_ms: u64) {
         let owner = self.owner.as_mut().expect("only an owner seals a volume");
         owner.generation = generation;
         owner.has_written = false;
@@ -39,7 +41,7 @@ impl VolumeRecord {
     }
 
     /// Makes `workload`, whose last generation is `generation`, the owner.
-    pub(crate) fn take(&mut self, workload: &WorkloadState, generation: u64, now_ms: u64) {
+    pub(crate) fn take(&mut self, workload: &WorkloadState, generation: Generation, now_ms: u64) {
         self.mark_changed(now_ms);
         self.owner = Some(Owner {
             workload: workload.name.clone(),
@@ -49,7 +51,7 @@ impl VolumeRecord {
             has_written: false,
         });
         // Each workload counts its own generations.
-        self.content.version.generation = 0;
+        self.content.version.generation = Generation(0);
     }
 }
 
@@ -95,7 +97,7 @@ impl ClusterView {
     fn may_start_unseen(&self, workload: &WorkloadState) -> bool {
         let host = self.disk_host(workload);
         let is_down = self.hosts.contains_key(host) && !self.is_alive(host);
-        let claimed_number = self.claims.get(&workload.name).map_or(0, |claim| claim.number);
+        let claimed_number = self.claims.get(&workload.name).map_or(OperationNumber(0), |claim| claim.number);
         is_down && workload.phase.start().is_some_and(|start| start > claimed_number)
     }
 
@@ -329,7 +331,12 @@ impl Reconciler {
     }
 
     /// Returns the step that executes the pending start `number`, or that ends it because a volume cannot be had.
-    pub(crate) fn start_with_volumes(&self, view: &ClusterView, workload: &WorkloadState, number: u64) -> Option<Step> {
+    pub(crate) fn start_with_volumes(
+        &self,
+        view: &ClusterView,
+        workload: &WorkloadState,
+        number: OperationNumber,
+    ) -> Option<Step> {
         if self.has_all_volumes(view, workload) {
             return Some(Step::Start(number));
         }

@@ -2,9 +2,11 @@
 
 use crate::desired::{HostName, WorkloadName};
 use crate::lineage::{BranchId, Containment, DiskVersion, Lineage};
+use crate::numbers::RecordId;
 use crate::report::DiskCopy;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
 /// The record of a volume in the store. Each host that has a copy also keeps the record, and repairs the store from it.
@@ -53,11 +55,11 @@ pub enum DiskFormat {
 pub struct Owner {
     pub workload: WorkloadName,
     /// See [`crate::Requirements::record_id`].
-    pub record_id: u64,
+    pub record_id: RecordId,
     /// The volume's `changed_ms` when it was taken, which identifies this ownership.
     pub since_ms: u64,
     /// The content has all writes of the workload up to this generation.
-    pub generation: u64,
+    pub generation: Generation,
     /// Whether the workload has run since. Its claims show that too, unless the store has lost them.
     pub has_written: bool,
 }
@@ -105,7 +107,7 @@ pub struct Attachment {
     /// The least length of the volume file in bytes.
     pub image_bytes: u64,
     /// The workload's last generation before it has got the volume.
-    pub after_generation: u64,
+    pub after_generation: Generation,
 }
 
 impl Attachment {
@@ -125,7 +127,11 @@ impl VolumeRecord {
     #[must_use]
     pub fn empty_version(&self) -> DiskVersion {
         let branch = BranchId((self.id as u32).max(1));
-        DiskVersion { generation: 0, lineage: Lineage::default().after_start(branch, 0, 0), commit: Some(0) }
+        DiskVersion {
+            generation: Generation(0),
+            lineage: Lineage::default().after_start(branch, Generation(0), 0),
+            commit: Some(0),
+        }
     }
 
     /// Whether the content has no write, so that any host can create it.
@@ -185,7 +191,7 @@ impl VolumeCopy {
         // Without its label or its metadata, nothing shows which writes a copy has.
         if version.is_unlabeled() || version.commit.is_none() {
             version.lineage = Lineage::default();
-            version.generation = version.generation.max(1);
+            version.generation = version.generation.max(Generation(1));
         }
         let is_damaged = self.integrity == Integrity::Damaged;
         DiskCopy { generation: version.generation, is_damaged, versions: alloc::vec![version], ..DiskCopy::default() }

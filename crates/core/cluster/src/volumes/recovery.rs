@@ -10,6 +10,7 @@ use crate::view::ClusterView;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_types::Generation;
 
 /// What a recovery does to a workload's volumes.
 #[derive(Debug, Default)]
@@ -134,7 +135,8 @@ impl ClusterView {
                 chosen.content.version = version.clone();
             } else if let Some(holder) = holder {
                 // The copy may have a generation of another workload.
-                chosen.content.version = DiskVersion { generation: 0, ..volume.copies[holder].version.clone() };
+                chosen.content.version =
+                    DiskVersion { generation: Generation(0), ..volume.copies[holder].version.clone() };
             } else if !volume.is_empty() {
                 return Err(format!("no host that is up has a copy of the volume {name}"));
             }

@@ -14,6 +14,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
+use pollux_types::Generation;
 
 /// How long the hosts have to register their copies of a new content, before another host fetches it. `rm` followed by
 /// `run` then reads and sends nothing.
@@ -238,7 +239,7 @@ impl Upkeep<'_> {
         Some(VolumeStep::Relabel {
             workload: owner.name.clone(),
             attachment: attachment.clone(),
-            generation: if is_current { volume.content.version.generation } else { 0 },
+            generation: if is_current { volume.content.version.generation } else { Generation(0) },
             is_from_primary: is_disk_host,
         })
     }

@@ -1,6 +1,7 @@
 //! The rules that keep the newest data. The simulation fails if a start or a join loses an acknowledged write.
 
 use super::*;
+use pollux_types::Generation;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
@@ -432,7 +433,7 @@ fn idle_copy_is_deleted_before_its_branch_is_forgotten() {
 #[test]
 fn idle_copy_in_doubt_is_not_deleted() {
     let remove_label = |disk: &mut world::Disk| {
-        disk.copy.generation = 0;
+        disk.copy.generation = Generation(0);
         disk.lineage = Default::default();
     };
     let doubts: [fn(&mut world::Disk); 3] =

@@ -1,6 +1,7 @@
 //! The rules for named volumes.
 
 use super::*;
+use pollux_types::Generation;
 
 fn run_protected(cluster: &mut SimCluster, home: &str) {
     cluster.run_with_volumes("vm", home);
@@ -174,7 +175,7 @@ fn only_copy_becomes_the_content_after_an_interrupted_resize() {
     cluster.lose_disk("b");
     cluster.start_host("b");
     let disk = cluster.any_disk_mut("a", "vm").expect("a has a copy");
-    disk.lineage = disk.lineage.after_start(BranchId(99), 0, disk.data.writes);
+    disk.lineage = disk.lineage.after_start(BranchId(99), Generation(0), disk.data.writes);
     cluster.run_for(10);
     assert_eq!(holders(&cluster), ["a"]);
     let view = &cluster.store.view;
@@ -233,7 +234,7 @@ fn restore_stays_known_when_the_host_that_has_found_it_fails() {
 fn waiting_backup_that_a_restored_store_does_not_know_is_stopped() {
     let mut cluster = running_cluster();
     stop(&mut cluster);
-    let number = cluster.workload("vm").last_number + 2;
+    let number = cluster.workload("vm").last_number.next().next();
     cluster.directory_mut("b", "vm").number = number;
     cluster.host_mut("b").processes.insert(workload_name("vm"), world::Process::new(number, world::Role::Waiting));
     wait_for(&mut cluster, |cluster| cluster.hosts[&host("b")].processes.is_empty());

@@ -2,6 +2,8 @@
 
 use super::replicas::holder;
 use super::*;
+use pollux_cluster::OperationNumber;
+use pollux_types::Generation;
 
 /// The requests that the store has served.
 #[derive(Clone, Copy, Debug, Default)]
@@ -131,7 +133,8 @@ impl SimCluster {
             let has_process = sim_host.processes.contains_key(workload);
             // A daemon also notices an old record without a restore of its own report.
             if let Some(saved) = &directory.record
-                && (is_restored || saved.requirements.record_id > 0 && self.store.view.workloads.contains_key(workload))
+                && (is_restored
+                    || saved.requirements.record_id.0 > 0 && self.store.view.workloads.contains_key(workload))
             {
                 repair_record(
                     self.store.view.workloads.entry(workload.clone()).or_insert_with(|| saved.clone()),
@@ -265,10 +268,10 @@ impl SimCluster {
         let process = self.hosts[name].processes.get(workload)?;
         let is_primary = process.role == Role::Primary;
         let is_taking_over = process.role == Role::Claiming && !process.primary_holder.starts_with('.');
-        if !is_primary && !is_taking_over || process.generation == 0 {
+        if !is_primary && !is_taking_over || process.generation == Generation(0) {
             return None;
         }
-        let own = self.store.arbiter.get_claim(&workload.0, Generation(process.generation)).ok()?;
+        let own = self.store.arbiter.get_claim(&workload.0, process.generation).ok()?;
         match own.filter(|claim| claim.holder == process.primary_holder) {
             None => Some(ReplicaFault::ClaimMissing),
             Some(own) => {
@@ -280,7 +283,8 @@ impl SimCluster {
 
     pub(super) fn claim_state(&self, workload: &WorkloadName) -> ClaimState {
         let claim = self.latest_claim(workload);
-        let base_number = self.store.view.workloads.get(workload).map_or(0, |record| record.base_number);
+        let base_number =
+            self.store.view.workloads.get(workload).map_or(OperationNumber(0), |record| record.base_number);
         if claim.number > base_number { claim } else { ClaimState::default() }
     }
 
@@ -293,8 +297,13 @@ impl SimCluster {
         let last_holder =
             if is_held { &claim.holder } else { claim.predecessor.as_ref().expect("a tombstone has one") };
         let (name, number) = last_holder.rsplit_once('-').expect("the holder is a replica");
-        let generation = claim.generation.0 - u64::from(!is_held);
-        ClaimState { generation, host: Some(host(name)), number: number.parse().expect("parse the number"), is_held }
+        let generation = Generation(claim.generation.0 - u64::from(!is_held));
+        ClaimState {
+            generation,
+            host: Some(host(name)),
+            number: OperationNumber(number.parse().expect("parse the number")),
+            is_held,
+        }
     }
 
     /// Runs one iteration of a host's daemon.
@@ -326,7 +335,7 @@ impl SimCluster {
         let view = stale_view.as_ref().unwrap_or(&self.store.view);
         let is_relevant = |workload: &&WorkloadState| {
             workload.requested.desired == DesiredState::Deleted
-                || workload.requirements.record_id > 0
+                || workload.requirements.record_id.0 > 0
                 || workload.backup_on(name).is_some()
                 || self.hosts[name].directories.contains_key(&workload.name)
         };
@@ -408,7 +417,7 @@ impl SimCluster {
             Step::DeleteRecord => drop(self.store.view.workloads.remove(workload)),
             Step::ReleaseClaim => {
                 let ClaimState { generation, number, .. } = self.claim_state(workload);
-                let _ = self.store.arbiter.retire(&workload.0, Generation(generation), &holder(name, number));
+                let _ = self.store.arbiter.retire(&workload.0, generation, &holder(name, number));
             }
             Step::Recover(recovery) => self.execute_recovery(workload, &recovery),
             Step::UpdateVolumes(volumes) => self.write_volumes(volumes),
@@ -424,7 +433,7 @@ impl SimCluster {
                 let process = self.process(name, workload).expect("find the process");
                 let lost = Claim {
                     vm: workload.0.clone(),
-                    generation: Generation(generation),
+                    generation,
                     holder: process.primary_holder.clone(),
                     predecessor: None,
                     secret: Secret::default(),
@@ -482,10 +491,10 @@ impl SimCluster {
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned();
         // The claims of a removed workload with this name count too.
         let known = latest.as_ref().map_or(0, |latest| latest.generation.0);
-        let recovery = Recovery { generation: recovery.generation.max(known + 1), ..recovery.clone() };
+        let recovery = Recovery { generation: recovery.generation.max(Generation(known + 1)), ..recovery.clone() };
         self.change(&workload.0, |record| recovery.apply(record));
         self.write_volumes(recovery.volume_records(self.workload(&workload.0), self.now_ms()));
-        let generation = Generation(recovery.generation);
+        let generation = recovery.generation;
         let holder = holder(&recovery.host, recovery.number);
         assert_eq!(self.store.arbiter.reassign(&workload.0, latest.as_ref(), generation, &holder), Ok(Decision::Won));
     }
@@ -531,7 +540,7 @@ impl SimCluster {
         failure.is_none() && self.host_mut(&name.0).processes.insert(workload.clone(), process).is_none()
     }
 
-    fn start(&mut self, name: &HostName, workload: &WorkloadName, number: u64) {
+    fn start(&mut self, name: &HostName, workload: &WorkloadName, number: OperationNumber) {
         let copy = self.hosts[name].directories[workload].copy(true).expect("a start needs all disks");
         if copy.is_damaged {
             let directory = self.directory_mut(&name.0, &workload.0);
@@ -546,7 +555,7 @@ impl SimCluster {
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0);
         assert!(latest.is_none_or(Claim::is_tombstone), "{workload} starts although its claim is held");
         let (generation, primary_holder) =
-            latest.map(|claim| (claim.generation.0, claim.holder.clone())).unwrap_or_default();
+            latest.map(|claim| (claim.generation, claim.holder.clone())).unwrap_or_default();
         let awaits_backup = self.store.view.workloads[workload].phase.awaits_backup();
         if self.spawn(
             name,
@@ -598,7 +607,7 @@ fn is_of_workload(replica: &ReplicaReport, record: Option<&WorkloadState>) -> bo
 
 /// Writes back a host's own copy of a record, if that is newer.
 fn repair_record(stored: &mut WorkloadState, saved: &WorkloadState) {
-    if stored.requirements.record_id < saved.requirements.record_id {
+    if stored.requirements.record_id.0 < saved.requirements.record_id.0 {
         stored.clone_from(saved);
     } else if stored.requirements.record_id == saved.requirements.record_id
         && stored.requested.changed_ms < saved.requested.changed_ms

@@ -8,6 +8,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
 
 use pollux_arbiter::{Arbiter, Claim, Decision, MemoryArbiter, Secret};
+use pollux_cluster::RecordId;
 use pollux_cluster::*;
 use pollux_types::Generation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +72,7 @@ impl Disk {
 #[derive(Clone, Debug, Default)]
 pub struct Directory {
     /// The number of the last process that was started here.
-    pub number: u64,
+    pub number: OperationNumber,
     pub disks: BTreeMap<DiskName, Disk>,
     pub exit: Option<Exit>,
     pub failure: Option<String>,
@@ -97,12 +98,12 @@ impl Directory {
         if self.attachments().is_empty() {
             return self.disks.values().next().map(to_copy);
         }
-        let labels = self.disks.values().map(|disk| &disk.copy).filter(|label| label.generation > 0);
+        let labels = self.disks.values().map(|disk| &disk.copy).filter(|label| label.generation > Generation(0));
         let oldest = labels.min_by_key(|label| label.generation);
         let mut copies = Vec::new();
         for attachment in self.attachments() {
             let own = self.disks.get(&attachment.name).map(to_copy);
-            let has_label = own.as_ref().is_some_and(|disk| disk.generation > 0);
+            let has_label = own.as_ref().is_some_and(|disk| disk.generation > Generation(0));
             // A copy is complete without a volume that was attached after its last run.
             let Some(label) = oldest.filter(|label| !has_label && label.generation <= attachment.after_generation)
             else {
@@ -322,7 +323,7 @@ impl SimCluster {
         let mut workload = view.with_current_number(&view.workloads[&workload_name(name)]);
         change(&mut workload);
         // The model of a replica needs a disk.
-        let needs_volumes = workload.requirements.record_id > 0 && workload.requirements.volumes.is_empty();
+        let needs_volumes = workload.requirements.record_id.0 > 0 && workload.requirements.volumes.is_empty();
         if needs_volumes && workload.requested.desired == DesiredState::Running {
             workload.requirements.volumes = volumes;
         }
@@ -331,7 +332,7 @@ impl SimCluster {
     }
 
     /// Adds a task to a workload, and returns its number.
-    pub fn add_task(&mut self, name: &str, kind: TaskKind) -> u64 {
+    pub fn add_task(&mut self, name: &str, kind: TaskKind) -> OperationNumber {
         let workload = self.workload_mut(name);
         let number = workload.allocate_number();
         workload.task = Some(Task { number, kind });
@@ -374,7 +375,7 @@ impl SimCluster {
         let record = &self.store.view.workloads[workload];
         disks.extend(record.attached.iter().map(|attachment| attachment.name.clone()));
         disks.extend(record.requirements.volumes.iter().cloned());
-        disks.extend((record.requirements.record_id == 0).then(|| workload.0.clone()));
+        disks.extend((record.requirements.record_id == RecordId(0)).then(|| workload.0.clone()));
         for disk in disks {
             let fetched = recovery.volumes.iter().find(|volume| volume.name == disk).and_then(|volume| {
                 let mut copies = self.hosts.values().filter_map(|sim_host| sim_host.copy_of(&volume.key()));
@@ -441,7 +442,7 @@ impl SimCluster {
         for (name, record) in &saved.view.workloads {
             // The host that is to start the workload knows of no later run: it was restored too, or is off.
             let home = &self.hosts[&record.home];
-            let last_number = home.directories.get(name).map_or(0, |directory| directory.number);
+            let last_number = home.directories.get(name).map_or(OperationNumber(0), |directory| directory.number);
             let current = self.store.view.workloads.get(name);
             let erases_recovery =
                 current.is_some_and(|current| current.recovered_generation > record.recovered_generation);

@@ -64,7 +64,7 @@ impl SimCluster {
         self.store.view.diagnose(self.workload(name))
     }
 
-    pub fn is_task_done(&self, workload: &str, task: u64) -> bool {
+    pub fn is_task_done(&self, workload: &str, task: OperationNumber) -> bool {
         self.workload(workload).done.as_ref().is_some_and(|done| done.task == task)
     }
 

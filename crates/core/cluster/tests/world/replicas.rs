@@ -4,6 +4,7 @@
 //! next generation (failover number).
 
 use super::*;
+use pollux_types::Generation;
 
 /// The failure detection timeout, in ticks.
 const FAILURE_TIMEOUT_TICKS: u64 = 3;
@@ -36,9 +37,9 @@ pub enum Role {
 #[derive(Clone, Debug)]
 pub struct Process {
     /// The number of the start or assignment that created this process; unique within the workload.
-    pub number: u64,
+    pub number: OperationNumber,
     pub role: Role,
-    pub generation: u64,
+    pub generation: Generation,
     /// The holder of `generation`.
     pub primary_holder: String,
     /// The branch that this process writes as the primary.
@@ -56,11 +57,11 @@ pub struct Process {
 }
 
 impl Process {
-    pub fn new(number: u64, role: Role) -> Self {
+    pub fn new(number: OperationNumber, role: Role) -> Self {
         Self {
             number,
             role,
-            generation: 0,
+            generation: Generation(0),
             primary_holder: Default::default(),
             branch: Default::default(),
             is_start: false,
@@ -74,7 +75,7 @@ impl Process {
     }
 }
 
-pub fn holder(host: &HostName, number: u64) -> String {
+pub fn holder(host: &HostName, number: OperationNumber) -> String {
     format!("{host}-{number}")
 }
 
@@ -254,7 +255,7 @@ impl SimCluster {
             if is_from_primary && disk.lineage.branch != branch {
                 disk.lineage = match is_start {
                     true => disk.lineage.after_start(branch, disk.copy.generation, disk.data.writes),
-                    false => disk.lineage.after_takeover(branch, generation - 1),
+                    false => disk.lineage.after_takeover(branch, Generation(generation.0 - 1)),
                 };
             }
             let predates_restore = disk.copy.predates_restore;
@@ -267,12 +268,12 @@ impl SimCluster {
     /// store has not decided.
     pub(super) fn claim(&mut self, host: &HostName, workload: &WorkloadName) -> bool {
         let process = &self.hosts[host].processes[workload];
-        let generation = process.generation + 1;
+        let generation = process.generation.next();
         let own = holder(host, process.number);
         let predecessor = Some(process.primary_holder.clone()).filter(|holder| !holder.is_empty());
         let vm = workload.0.clone();
         let secret = Secret::default();
-        let claim = Claim { vm, generation: Generation(generation), holder: own.clone(), predecessor, secret };
+        let claim = Claim { vm, generation, holder: own.clone(), predecessor, secret };
         if !self.reaches_store(host) || !self.accepts_writes() || self.hosts[host].has_bad_credentials {
             return false;
         }
@@ -280,8 +281,9 @@ impl SimCluster {
             load.add_write(200);
         }
         let copy = self.hosts[host].directories[workload].copy(false);
-        let is_backup =
-            copy.is_some_and(|copy| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
+        let is_backup = copy.is_some_and(|copy| {
+            !copy.is_from_primary && copy.generation.next() == generation && generation > Generation(1)
+        });
         match self.store.arbiter.claim(&claim) {
             Ok(Decision::Won) if is_backup && std::mem::take(&mut self.interrupts_takeover) => {
                 self.kill_process(host, workload)
@@ -467,7 +469,7 @@ impl SimCluster {
         self.kill_process(host, workload);
         self.directory_mut(&host.0, &workload.0).exit = Some(Exit { status, reason, ..Exit::default() });
         if self.reaches_store(host) && self.accepts_writes() {
-            let _ = self.store.arbiter.retire(&workload.0, Generation(process.generation), &process.primary_holder);
+            let _ = self.store.arbiter.retire(&workload.0, process.generation, &process.primary_holder);
         }
     }
 }

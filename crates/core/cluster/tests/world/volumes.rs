@@ -3,6 +3,8 @@
 //! The volumes of the workload `db` are `db`, `db.2` and so on. Each has a [`History`], which outlives the workload.
 
 use super::*;
+use pollux_cluster::RecordId;
+use pollux_types::Generation;
 
 /// How often an idle copy is scrubbed, in ticks.
 const SCRUB_TICKS: u64 = 300;
@@ -180,7 +182,7 @@ impl SimCluster {
                 let sim_host = self.host_mut(&name.0);
                 if is_prepared && sim_host.directories[&workload].attachment(&key.name) == Some(&attachment) {
                     let mut disk = sim_host.take_copy(&key).expect("the copy exists");
-                    let is_from_primary = is_from_primary && generation > 0;
+                    let is_from_primary = is_from_primary && generation > Generation(0);
                     disk.copy = DiskCopy {
                         generation,
                         is_from_primary,
@@ -350,7 +352,8 @@ impl SimCluster {
         if !old.is_none_or(is_gone) {
             return;
         }
-        let base_number = self.latest_claim(&workload).number.max(old.map_or(0, |old| old.last_number));
+        let base_number =
+            self.latest_claim(&workload).number.max(old.map_or(OperationNumber(0), |old| old.last_number));
         let mut record = WorkloadState {
             base_number,
             last_number: base_number,
@@ -358,7 +361,7 @@ impl SimCluster {
             ..new_workload(name, home)
         };
         self.last_record_id += 1;
-        record.requirements.record_id = self.last_record_id;
+        record.requirements.record_id = RecordId(self.last_record_id);
         record.requirements.has_data = false;
         record.requested.changed_ms = self.now_ms();
         if self.prepare_directory(&host(home), &record) {

@@ -45,7 +45,7 @@ impl SimCluster {
         // As in `restore_store`, if the store was restored first: neither it nor this host knows of a later run.
         for (disk, history) in self.histories.iter_mut().filter(|(_, history)| history.restores > 0) {
             let workload = workload_of(disk);
-            let last_number = saved.directories.get(&workload).map_or(0, |directory| directory.number);
+            let last_number = saved.directories.get(&workload).map_or(OperationNumber(0), |directory| directory.number);
             let record = self.store.view.workloads.get(&workload).filter(|record| record.home.0 == name);
             history.may_be_split |=
                 record.and_then(|record| record.phase.start()).is_some_and(|start| start > last_number);

@@ -43,7 +43,7 @@ impl FakeGuest {
             .expect("open the image")
             .serve(0, events)
             .expect("start the disk thread");
-        let lineage = Lineage::default().after_start(BranchId(1), 0, 0);
+        let lineage = Lineage::default().after_start(BranchId(1), Generation(0), 0);
         server.tracker().expect("the disk is replicated").set_lineage(lineage);
         Self { server, inbox, model, rng: Rng(seed), submitted: 0, completed: 0 }
     }

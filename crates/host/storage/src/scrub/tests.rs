@@ -33,7 +33,7 @@ fn create_copies(directory: &Path) -> [PathBuf; 2] {
 
 fn label() -> DiskLabel {
     let mut label = DiskLabel::new("vm", Generation(1), "a1", &pollux_store::StoreUrl::Directory("/".into()));
-    label.lineage = Lineage::default().after_start(BranchId(1), 0, 0);
+    label.lineage = Lineage::default().after_start(BranchId(1), Generation(0), 0);
     label
 }
 

@@ -79,7 +79,7 @@ fn recover_files(files: &Files) -> Files {
 
 fn label(generation: u64) -> DiskLabel {
     let label = DiskLabel::new("vm", Generation(generation), "a1", &pollux_store::StoreUrl::Directory("/".into()));
-    DiskLabel { lineage: Lineage::default().after_start(BranchId(1), 0, 0), ..label }
+    DiskLabel { lineage: Lineage::default().after_start(BranchId(1), Generation(0), 0), ..label }
 }
 
 fn open(directory: &Path, name: &str) -> DiskImage {
@@ -114,8 +114,8 @@ fn create_old_copy() -> tempfile::TempDir {
 fn receive_blocks(directory: &Path) -> ResyncTarget {
     let images = (0..).zip(IMAGES).map(|(slot, name)| (slot, open(directory, name)));
     let mut target = ResyncTarget::new(images.collect(), label(2));
-    let lineage = label(1).lineage.after_takeover(BranchId(2), 1);
-    let version = serde_json::to_vec(&DiskVersion { generation: 0, lineage, commit: Some(9) }).unwrap();
+    let lineage = label(1).lineage.after_takeover(BranchId(2), Generation(1));
+    let version = serde_json::to_vec(&DiskVersion { generation: Generation(0), lineage, commit: Some(9) }).unwrap();
     let disk = SourceDisk { slot: 0, bytes: DISK_BYTES, data_bytes: 0, sync_points: Vec::new(), version };
     let disks = (0..3).map(|slot| SourceDisk { slot, ..disk.clone() }).collect();
     let mut frames = vec![ResyncMessage::Begin { seed: 1, disks }];
