@@ -46,7 +46,7 @@ impl Coverage {
         let always_trap = ["ecall", "ebreak", "c.ebreak"];
         let is_covered = |name: &&str| {
             let (executed, trapped) = self.counts.get(name).copied().unwrap_or_default();
-            executed > 0 || always_trap.contains(name) && trapped > 0
+            executed > 0 || (always_trap.contains(name) && trapped > 0)
         };
         expected.filter(|name| !is_covered(name)).collect()
     }

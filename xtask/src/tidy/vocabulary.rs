@@ -41,7 +41,7 @@ fn words(line: &str) -> Vec<String> {
     let mut words = Vec::<String>::new();
     let mut previous = ' ';
     for letter in line.replace("\\n", " ").chars() {
-        let continues = previous.is_ascii_uppercase() || previous.is_ascii_lowercase() && letter.is_ascii_lowercase();
+        let continues = previous.is_ascii_uppercase() || (previous.is_ascii_lowercase() && letter.is_ascii_lowercase());
         match words.last_mut() {
             _ if !letter.is_ascii_alphabetic() => {}
             Some(word) if continues => word.push(letter.to_ascii_lowercase()),

@@ -300,7 +300,7 @@ fn is_covered(native: &Native, container: Option<&str>, path: &Path) -> bool {
     let mut mounts =
         native.volumes.iter().flat_map(Volume::all_mounts).filter(|mount| mount.container.as_deref() == container);
     let has_volume =
-        mounts.any(|mount| path == Path::new(&mount.target) || !mount.read_only && path.starts_with(&mount.target));
+        mounts.any(|mount| path == Path::new(&mount.target) || (!mount.read_only && path.starts_with(&mount.target)));
     let own = native
         .all_containers()
         .into_iter()

@@ -251,7 +251,7 @@ impl Packer<'_> {
         // A specification file may name an archive itself.
         let is_given =
             host.machine.is_none() && host.archive.as_ref().is_some_and(|path| path.is_absolute() && path.is_file());
-        is_kept || is_given || self.packing.keeps_missing && !host.path.exists()
+        is_kept || is_given || (self.packing.keeps_missing && !host.path.exists())
     }
 
     fn pack_bind(&mut self, host: &mut HostFiles) -> Result<()> {

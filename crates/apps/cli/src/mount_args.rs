@@ -25,7 +25,7 @@ pub fn is_image_name(text: &str) -> bool {
 }
 
 fn is_image(path: &Path) -> bool {
-    !path.is_dir() && is_image_name(&path.to_string_lossy()) || path.is_file() && Volume::open(path).is_ok()
+    (!path.is_dir() && is_image_name(&path.to_string_lossy())) || (path.is_file() && Volume::open(path).is_ok())
 }
 
 fn volume_name(path: &Path) -> String {

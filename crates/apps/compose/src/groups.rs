@@ -420,7 +420,7 @@ fn check_ports(drafts: &[&Draft<'_>]) -> Parsed<()> {
 fn check_replicas(drafts: &[&Draft<'_>], spec: &Spec) -> Parsed<()> {
     let Some(scaled) = drafts.iter().find(|draft| draft.replicas != 1) else { return Ok(()) };
     let has_named_volume = spec.machine.volumes().iter().any(|volume| volume.name.is_some());
-    if drafts.len() > 1 || scaled.replicas > 1 && has_named_volume {
+    if drafts.len() > 1 || (scaled.replicas > 1 && has_named_volume) {
         let hint = "leave the number out; Pollux keeps a backup of the one replica";
         return Err(scaled.node.invalid("the replicas of a service cannot share a volume or a namespace", hint));
     }

@@ -37,7 +37,7 @@ pub fn read_text(path: &Path) -> std::io::Result<String> {
 /// Splits `text` after the name of a variable.
 fn split_name(text: &str) -> (&str, &str) {
     let is_in_name =
-        |(index, c): &(usize, char)| *c == '_' || c.is_ascii_alphabetic() || *index > 0 && c.is_ascii_digit();
+        |(index, c): &(usize, char)| *c == '_' || c.is_ascii_alphabetic() || (*index > 0 && c.is_ascii_digit());
     text.split_at(text.char_indices().take_while(is_in_name).count())
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
         Some(workload) => workload.status()?.kind == MachineKind::Native,
         None => native_replay::is_native(&args.target),
     };
-    ensure!(!is_native || args.memory.is_none() && args.engine.is_none(), unsupported_error(VM_FLAGS));
+    ensure!(!is_native || (args.memory.is_none() && args.engine.is_none()), unsupported_error(VM_FLAGS));
     ensure!(is_native || args.pid.is_none(), unsupported_error("--pid applies only to a native workload"));
     let listen = args.listen.as_deref().unwrap_or("127.0.0.1:1234");
     let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;

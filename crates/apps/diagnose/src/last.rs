@@ -110,7 +110,7 @@ pub(crate) fn last_exec(ExecArgs { search, program }: &ExecArgs, json: bool) -> 
         let EventKind::Exec { program: Some(path) } = &event.kind else { return false };
         // The directory of a program that was started by a relative path is unknown.
         let path = Path::new(path);
-        path.ends_with(program) || path.is_relative() && path.file_name() == program.file_name()
+        path.ends_with(program) || (path.is_relative() && path.file_name() == program.file_name())
     })
 }
 

@@ -105,7 +105,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running workload"));
     let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
     ensure!(
-        is_recording || args.at.is_none() && args.engine.is_none(),
+        is_recording || (args.at.is_none() && args.engine.is_none()),
         unsupported_error("--at and --engine need a recording")
     );
     match (args.command, workload) {

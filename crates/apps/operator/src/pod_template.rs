@@ -304,8 +304,8 @@ fn agent_container(workload: &Workload, config: &PodConfig) -> core::Container {
         for port in container.source.ports.iter().flatten() {
             let protocol = Some(port.protocol.clone().unwrap_or("TCP".into()));
             let is_listed = |other: &core::ContainerPort| {
-                other.name.is_some() && other.name == port.name
-                    || other.container_port == port.container_port && other.protocol == protocol
+                (other.name.is_some() && other.name == port.name)
+                    || (other.container_port == port.container_port && other.protocol == protocol)
             };
             if !ports.iter().any(is_listed) {
                 ports.push(core::ContainerPort { protocol, ..port.clone() });

@@ -57,7 +57,7 @@ pub(crate) fn is_status_orphaned(status: &SetStatus, pods: &[Pod]) -> bool {
     let written_at = status.update_time.as_ref().and_then(|text| text.parse::<Timestamp>().ok());
     let may_be_alive = |pod: &Pod| {
         let changed_at = condition(pod, "Ready").and_then(|ready| Some(ready.last_transition_time.as_ref()?.0));
-        is_ready(pod) || changed_at.is_some() && changed_at <= written_at
+        is_ready(pod) || (changed_at.is_some() && changed_at <= written_at)
     };
     let mut writers = pods.iter().filter(|pod| status.primary_pod.as_ref().is_none_or(|name| pod.name_any() == *name));
     !writers.any(may_be_alive)

@@ -159,7 +159,7 @@ impl<'a> Policies<'a> {
                 && !self.selects_peer(peer, &self.template_labels)
                 && !names_set(&peer.pod_selector)
         };
-        has_rules && selects_only_pods && !names_set(selector) || sources.chain(destinations).any(admits_only_pods)
+        (has_rules && selects_only_pods && !names_set(selector)) || sources.chain(destinations).any(admits_only_pods)
     }
 
     fn access(&self, port: GuestPort) -> Access<'_> {

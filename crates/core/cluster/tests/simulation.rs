@@ -69,7 +69,7 @@ fn wait_until_protected(cluster: &mut SimCluster, name: &str, timeout: Duration)
     let is_protected = |cluster: &SimCluster| {
         let diagnosis = cluster.diagnose(name);
         let is_damaged = diagnosis.cause.contains("no replica has an intact copy");
-        diagnosis.state == State::Protected || is_damaged && cluster.backup_host(name).is_some()
+        diagnosis.state == State::Protected || (is_damaged && cluster.backup_host(name).is_some())
     };
     let is_forked = |cluster: &SimCluster| cluster.diagnose(name).cause.contains("its history has forked");
     let has_settled = |cluster: &SimCluster| is_protected(cluster) || is_forked(cluster);

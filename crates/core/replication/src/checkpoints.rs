@@ -244,7 +244,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         self.adapt_interval(now);
         let is_due = force
             || self.checkpoints.is_requested
-            || self.protocol.is_checkpoint_due() && self.checkpoints.group.wait_end().is_none_or(|end| now >= end)
+            || (self.protocol.is_checkpoint_due() && self.checkpoints.group.wait_end().is_none_or(|end| now >= end))
             || self.next_checkpoint_time().is_some_and(|at| now >= at)
             || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES
             || self.checkpoints.disks.has_overdue_write(now);
@@ -272,7 +272,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         // verify the result.
         if self.digests.is_due(now)
             && (self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP)
-                || self.digests.is_overdue(now) && self.can_force_digest())
+                || (self.digests.is_overdue(now) && self.can_force_digest()))
         {
             self.digests.handle_taken(now);
             let digest = checkpoint_digest(&mut self.machine);

@@ -145,7 +145,7 @@ impl<M: Replayable> PrimaryLoop<M> {
             || self.machine_needs_step_boundary()
             || self.has_deliverable_completion()
             || self.inbox.has_deliverable_input(&self.machine)
-            || self.inbox.strategy.is_some() && !self.is_switching_speculation()
+            || (self.inbox.strategy.is_some() && !self.is_switching_speculation())
     }
 
     /// Returns whether the guest may get a disk completion. It waits for a backup whose disk is behind.

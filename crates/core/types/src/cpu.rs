@@ -166,7 +166,7 @@ impl CpuFeatures {
         }
         // `xsave` writes the host's components, whatever the program has been told.
         let [own, available] = [self.xsave_components, host.xsave_components];
-        if own & !available != 0 || self.shows_xsave_layout && own != available {
+        if own & !available != 0 || (self.shows_xsave_layout && own != available) {
             differences.push(format!("the XSAVE components {own:#x} (it has {available:#x})"));
         }
         differences

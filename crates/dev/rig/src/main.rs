@@ -93,7 +93,7 @@ fn main() -> Result<()> {
     match command {
         Command::Test { numbers } => with_cluster(cluster, reuse, || {
             for (number, test) in (1..).zip(acceptance::TESTS) {
-                if numbers.is_empty() || numbers.contains(&number) || number == 1 && !reuse {
+                if numbers.is_empty() || numbers.contains(&number) || (number == 1 && !reuse) {
                     let started = Instant::now();
                     (test.run)(cluster).with_context(|| format!("test {number} has failed: {}", test.title))?;
                     println!("test {number} passed in {} s: {}", started.elapsed().as_secs(), test.title);

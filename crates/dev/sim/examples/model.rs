@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     // Panics in the checked code are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
     let selected =
-        |config: &&Config| names.contains(&config.name.to_string()) || names.is_empty() && (config.quick || !quick);
+        |config: &&Config| names.contains(&config.name.to_string()) || (names.is_empty() && (config.quick || !quick));
     let selected: Vec<_> = CONFIGS.iter().filter(selected).collect();
     if quick {
         let first_pass = SearchOptions { max_states: Some(FIRST_PASS_STATES), ..search };

@@ -105,7 +105,7 @@ impl Pipe {
             self.lose_records = false;
             self.has_gap = true;
             0
-        } else if !self.sender_open || is_heartbeat && now_ns < self.lose_heartbeats_until_ns {
+        } else if !self.sender_open || (is_heartbeat && now_ns < self.lose_heartbeats_until_ns) {
             0
         } else {
             1 + usize::from(now_ns < self.duplicate_until_ns)

@@ -254,9 +254,9 @@ impl Simulation {
         if self.hosts.iter().any(|host| host.state == ProcessState::Running(Role::Draining)) {
             since_ns > DRAIN_TIMEOUT_NS
         } else if self.plan.has_spares() {
-            since_ns > JOIN_TIMEOUT_NS || is_done && self.is_protected()
+            since_ns > JOIN_TIMEOUT_NS || (is_done && self.is_protected())
         } else {
-            since_ns > READBACK_TIMEOUT_NS || (is_done || !self.is_serving()) && !self.is_failing_over()
+            since_ns > READBACK_TIMEOUT_NS || ((is_done || !self.is_serving()) && !self.is_failing_over())
         }
     }
 
@@ -265,7 +265,7 @@ impl Simulation {
     fn is_failing_over(&self) -> bool {
         let any_has_role = |role| self.hosts.iter().any(|host| host.state == ProcessState::Running(role));
         let is_deciding = any_has_role(Role::Claiming) || any_has_role(Role::HandingOver);
-        is_deciding || any_has_role(Role::Unprotected) && any_has_role(Role::Backup)
+        is_deciding || (any_has_role(Role::Unprotected) && any_has_role(Role::Backup))
     }
 
     /// Returns whether the VM has all its backups.

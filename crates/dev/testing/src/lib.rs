@@ -79,7 +79,7 @@ pub fn require_file(name: &str) {
 pub fn rerun_with_kvm() -> Option<std::process::Command> {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let has_extensions = cpu.split_whitespace().any(|flag| flag == "vmx" || flag == "svm");
-    if is_emulated() || has_extensions && std::fs::File::options().write(true).open("/dev/kvm").is_ok() {
+    if is_emulated() || (has_extensions && std::fs::File::options().write(true).open("/dev/kvm").is_ok()) {
         return None;
     }
     let mut command = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../.ci/with-kvm"));

@@ -98,7 +98,7 @@ impl ClusterAddresses {
                 && (published.ip().is_unspecified() || published.ip() == to.ip())
         };
         !self.is_restricted(to.ip())
-            || is_host && self.published.iter().any(is_published)
+            || (is_host && self.published.iter().any(is_published))
             || ports.any(|port| port.is_none_or(|port| port == to.port()))
     }
 }

@@ -95,7 +95,7 @@ pub fn has_valid_checksum(frame: &[u8]) -> bool {
 /// Like [`has_valid_checksum`] for a frame on a switch, where a large TCP frame has no checksum.
 #[must_use]
 pub fn is_intact_on_switch(frame: &[u8]) -> bool {
-    frame.len() > MAX_PLAIN_FRAME_BYTES && TcpLayout::of(frame).is_some() || has_valid_checksum(frame)
+    (frame.len() > MAX_PLAIN_FRAME_BYTES && TcpLayout::of(frame).is_some()) || has_valid_checksum(frame)
 }
 
 /// The layout of a frame with a TCP segment. Its methods must be given that frame.

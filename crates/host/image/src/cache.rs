@@ -64,7 +64,7 @@ pub fn list(cache: &Path) -> Result<Vec<CacheEntry>, ImageError> {
         for entry in fs::read_dir(&images).map_err(io_error("cannot read", &images))? {
             let entry_path = entry.map_err(io_error("cannot read", &images))?.path();
             let is_log = entry_path.extension().is_some_and(|extension| extension == "log");
-            if entries_are_archives && !is_log || entry_path.is_dir() {
+            if (entries_are_archives && !is_log) || entry_path.is_dir() {
                 entries.push(inspect_entry(entry_path));
             }
         }

@@ -587,7 +587,7 @@ fn has_magic(file: &File, (offset, magic): (u64, &[u8])) -> bool {
 #[must_use]
 pub fn is_container_image(path: &Path) -> bool {
     let is_archive = |file: File| has_magic(&file, GZIP_MAGIC) || has_magic(&file, TAR_MAGIC);
-    path.is_dir() || path.is_file() && File::open(path).is_ok_and(is_archive)
+    path.is_dir() || (path.is_file() && File::open(path).is_ok_and(is_archive))
 }
 
 /// Fuzzing entry point. Returns whether `bytes` is a valid image.

@@ -31,7 +31,7 @@ pub fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simulation:
         let mut words = line.split_whitespace();
         let (Some(verb), Some(name)) = (words.next(), words.next()) else { continue };
         let name = name.split(':').next().unwrap_or(name);
-        if required.contains(name) || CORE.contains(&name) && !required.is_empty() {
+        if required.contains(name) || (CORE.contains(&name) && !required.is_empty()) {
             continue;
         }
         let (verb, argument) = match (verb, file(name)) {

@@ -206,7 +206,8 @@ impl<W: Write> Archive<W> {
         let Some(metadata) = self.unless_denied(metadata).map_err(pack_error(path))? else { return Ok(()) };
         let is_top = name == Path::new(".");
         let is_mounted = !is_top && self.mount_points.contains(path);
-        if metadata.file_type().is_socket() || is_mounted && !metadata.is_dir() || !self.names.insert(name.to_owned()) {
+        if metadata.file_type().is_socket() || (is_mounted && !metadata.is_dir()) || !self.names.insert(name.to_owned())
+        {
             return Ok(());
         }
         self.add_entry(path, name, &metadata).map_err(pack_error(path))?;

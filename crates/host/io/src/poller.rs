@@ -163,7 +163,7 @@ impl Poller {
             self.nets.iter().filter_map(|net| Some(PollFd::from_borrowed_fd(net.fd()?, flags(net.is_blocked())))),
         );
         let mut is_ready = |timeout| matches!(poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()), Ok(1..));
-        if !(may_spin && self.spinner.spin(timeout, || is_ready(Duration::ZERO)) || is_ready(timeout)) {
+        if !((may_spin && self.spinner.spin(timeout, || is_ready(Duration::ZERO))) || is_ready(timeout)) {
             return;
         }
         let readable: SmallVec<[bool; USUAL_FDS]> =

@@ -306,7 +306,7 @@ impl RequestHandler {
         loop {
             let summary = self.status.report().summary();
             let is_due = sent_at.elapsed() >= WATCH_KEEPALIVE_INTERVAL;
-            let has_changed = sent.as_ref() != Some(&summary) || is_due && summary.join.is_some();
+            let has_changed = sent.as_ref() != Some(&summary) || (is_due && summary.join.is_some());
             if has_changed || is_due {
                 let event = if has_changed { WatchEvent::Changed } else { WatchEvent::Unchanged };
                 if wire::send(stream, &event, &[]).is_err() {

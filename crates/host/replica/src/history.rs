@@ -222,7 +222,7 @@ impl HistoryWriter {
             error = cause.or(error);
         }
         status.is_short_of_space &= self.allowed_bytes < self.storage.keep_bytes.saturating_mul(2);
-        if error.is_none() && !is_working || error == status.error {
+        if (error.is_none() && !is_working) || error == status.error {
             return;
         }
         match &error {

@@ -54,7 +54,7 @@ impl EmbeddedSwitch {
         config.addresses = source.watch().context("cannot read the addresses of the hosts")?;
         config.egress = egress::rules(&spec.allow_egress);
         // The default route of such a guest may lead elsewhere.
-        let has_own_routes = !spec.nets.is_empty() || guest.is_some() && spec.machine.snapshot().is_some();
+        let has_own_routes = !spec.nets.is_empty() || (guest.is_some() && spec.machine.snapshot().is_some());
         config.shows_clients = !has_own_routes;
         if let Some(guest) = guest {
             config.set_subnet(Subnet { network: guest.ip, prefix: guest.prefix });

@@ -243,7 +243,7 @@ fn exec(project: &Project, args: &ExecArgs, global: &GlobalArgs) -> Result<u8> {
         name: service.workload.name.clone(),
         container: service.container(),
         interactive: true,
-        tty: args.tty || has_terminal && !args.no_tty && !args.detach,
+        tty: args.tty || (has_terminal && !args.no_tty && !args.detach),
         detach: args.detach,
         env: args.env.clone(),
         env_file: Vec::new(),

@@ -133,7 +133,7 @@ impl NativeCopy<'_> {
             Some(entry) if entry.kind == EntryKind::Directory => Destination::Directory,
             Some(entry) => Destination::Other(to_path(&entry.path).into()),
         };
-        ensure!(destination == Destination::Directory || !needs_directory && from != ARCHIVE, NO_DIRECTORY);
+        ensure!(destination == Destination::Directory || (!needs_directory && from != ARCHIVE), NO_DIRECTORY);
         if from == ARCHIVE {
             return upload::send_archive(session, std::io::stdin().lock(), Path::new(to));
         }

@@ -217,7 +217,7 @@ impl LogReader<'_> {
         if is_settled {
             self.lines.release_tail()?;
         }
-        let is_over = state == State::Stopped || !self.follows() && (is_settled || is_last_attempt);
+        let is_over = state == State::Stopped || (!self.follows() && (is_settled || is_last_attempt));
         if is_over && info.runs.is_empty() {
             // The messages of the replica say why the workload has never run.
             let session =
@@ -255,7 +255,8 @@ impl LogReader<'_> {
         let _watch = PrimaryWatch::start(&self.workload, Some(info.clone()), &connection)?;
         let session = LogSession::start(connection)?;
         // The run may have ended, and another may have started, since `info` was read.
-        if session.run.is_some() || self.workload.daemon().is_ok() && !has_same_primary(info, &self.workload.info()?) {
+        if session.run.is_some() || (self.workload.daemon().is_ok() && !has_same_primary(info, &self.workload.info()?))
+        {
             return Ok(false);
         }
         self.select_host(info, info.primary.as_ref());

@@ -34,7 +34,7 @@ fn disassemble(path: &Path, uncertain_pages: &BTreeSet<u64>) -> (BTreeMap<u64, b
                 pauses.insert(offset() + 1);
             } else if text.split(' ').any(|word| {
                 TRAPPED.contains(&word)
-                    || TIME_STAMPS.contains(&word) && !uncertain_pages.contains(&(offset() / PAGE * PAGE))
+                    || (TIME_STAMPS.contains(&word) && !uncertain_pages.contains(&(offset() / PAGE * PAGE)))
             }) {
                 sites.push(offset() + bytes.split(' ').take_while(|byte| *byte != "0f").count() as u64 + 1);
             }

@@ -138,7 +138,7 @@ fn attack_on_the_library_os_is_contained() {
     ] {
         let (status, output) = guest.run(scenario, &["run"]);
         let is_reported = status == 1 && output.contains("the guest process failed");
-        assert!(is_reported || scenario == "into_stubs" && status == 0, "{scenario}: {status}: {output}");
+        assert!(is_reported || (scenario == "into_stubs" && status == 0), "{scenario}: {status}: {output}");
         assert!(
             !scenario.starts_with("escape") || output.contains("signal 31 "),
             "the seccomp filter has not killed it: {output}"

@@ -101,7 +101,7 @@ impl LinkQuality {
         let all_lost: u64 = self.samples.iter().map(|sample| u64::from(sample.lost)).sum();
         let is_lossy =
             self.lossy_samples() >= LOSSY_TO_FAIL && all_lost * 100 >= all_sent * u64::from(MIN_LOSS_PERCENT);
-        self.loses_frames = is_lossy || self.loses_frames && self.lossy_samples() > LOSSY_TO_RECOVER;
+        self.loses_frames = is_lossy || (self.loses_frames && self.lossy_samples() > LOSSY_TO_RECOVER);
     }
 
     /// Records that the peer's kernel has not acknowledged a padded heartbeat in time.

@@ -79,7 +79,7 @@ impl Workload {
     /// Returns whether both have the same address or publish the same port.
     fn conflicts_with(&self, other: &Self) -> bool {
         let shares_port = |port: &Port| other.ports.iter().any(|other_port| other_port.conflicts_with(port));
-        self.address.is_some() && self.address == other.address || self.ports.iter().any(shares_port)
+        (self.address.is_some() && self.address == other.address) || self.ports.iter().any(shares_port)
     }
 
     /// Returns the groups of its aliases. The workloads that are not isolated also share the group without a name.

@@ -84,7 +84,7 @@ impl LocalReplica {
     pub(crate) fn needs_observation(&self) -> bool {
         let is_watched = self.watch.as_ref().is_some_and(|watch| !watch.is_finished());
         let has_responded = self.watch.as_ref().is_some_and(ReplicaWatch::is_connected);
-        self.report.state.has_process() && (!is_watched || has_responded && self.status.is_none())
+        self.report.state.has_process() && (!is_watched || (has_responded && self.status.is_none()))
     }
 
     /// Replaces the host's copy of the record by the store's `record`, if that is newer.

@@ -63,7 +63,7 @@ impl Tracker {
         let Diagnosis { state, cause, hint } = &info.diagnosis;
         // An unprotected workload has a hint even while it is being moved.
         let is_replacing = !info.backups.is_empty() && info.processes.len() > 1 + info.desired_backups();
-        let is_moving = is_replacing || info.task.is_some() && info.processes.len() > 1;
+        let is_moving = is_replacing || (info.task.is_some() && info.processes.len() > 1);
         let may_be_blocked =
             matches!(state, State::Down | State::Blocked | State::Unprotected | State::Degraded | State::Stopping);
         if may_be_blocked && hint.is_some() && !is_moving {
@@ -74,7 +74,7 @@ impl Tracker {
         // A workload that has failed after the request would only fail again.
         let has_failed = matches!(state, State::Restarting | State::CrashLoop)
             && info.restarts > *self.first_restarts.entry(info.name.clone()).or_insert(info.restarts);
-        let is_stopped = has_failed || *state == State::Stopped && info.desired != DesiredState::Running;
+        let is_stopped = has_failed || (*state == State::Stopped && info.desired != DesiredState::Running);
         let subject = if info.name == self.job.subject { "it" } else { &info.name };
         self.job.progress = format!("{subject} is {state}: {cause}");
         if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
@@ -182,7 +182,7 @@ impl Tracker {
         let is_deleted = state.requested.desired == DesiredState::Deleted;
         // A host that is down removes its files when it returns. Otherwise the record is about to be deleted.
         let has_files_left = view.last_reports(&state.name).next().is_some();
-        if record.id != id || has_files_left && handler.clone().is_gone(view, state)? {
+        if record.id != id || (has_files_left && handler.clone().is_gone(view, state)?) {
             return Ok(true);
         }
         if !is_deleted && !state.requested.is_removal_requested {
@@ -224,7 +224,7 @@ impl Tracker {
             let is_converging =
                 |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();
             let pending =
-                all.iter().find(|info| info.uses_host(&host) || moved.contains(&info.name) && is_converging(info));
+                all.iter().find(|info| info.uses_host(&host) || (moved.contains(&info.name) && is_converging(info)));
             let Some(info) = pending else { return Ok(true) };
             let workload = view.workloads.get(&WorkloadName(info.name.clone()));
             return match workload.map(|workload| view.departure(workload, &host, RETURN_TIMEOUT)) {
@@ -259,7 +259,7 @@ impl Tracker {
                 let has_strategy = || {
                     handler.replica_status(&info.name, Side::Primary).is_ok_and(|status| status.strategy == strategy)
                 };
-                info.desired != DesiredState::Running || info.has_requested_backups() && has_strategy()
+                info.desired != DesiredState::Running || (info.has_requested_backups() && has_strategy())
             }
             Goal::Recovered => info.has_requested_backups() || info.diagnosis.state == State::Unprotected,
             Goal::Stopped if info.desired == DesiredState::Running => {

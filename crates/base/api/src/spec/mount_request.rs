@@ -212,7 +212,7 @@ impl MountRequest {
         }
         let is_below_system_path = SYSTEM_PATHS.iter().any(|system| path.starts_with(system));
         let is_shared_memory = path.starts_with("/dev/shm") && path != Path::new("/dev/shm");
-        if is_below_system_path && !is_shared_memory || SYSTEM_ROOTS.iter().any(|root| path == Path::new(root)) {
+        if (is_below_system_path && !is_shared_memory) || SYSTEM_ROOTS.iter().any(|root| path == Path::new(root)) {
             return Some(format!("{shown} is part of the host's system"));
         }
         let is_special = path.metadata().is_ok_and(|found| !found.is_dir() && !found.is_file());

@@ -89,7 +89,7 @@ fn restart_survives_the_loss_of_the_primary_once_the_end_of_its_run_is_recorded(
         let has_joined = cluster.backup_host("vm").is_some();
         cluster.kill_host("a");
         // A join that has just overwritten the copy leaves no proof.
-        let is_overwritten = disk.is_incomplete || disk.generation > Generation(1) && !has_joined;
+        let is_overwritten = disk.is_incomplete || (disk.generation > Generation(1) && !has_joined);
         assert!(serves_within(&mut cluster, 15) || is_overwritten, "after {ticks} ticks: {}", cluster.describe());
     }
 }

@@ -134,7 +134,7 @@ impl SimCluster {
             // A daemon also notices an old record without a restore of its own report.
             if let Some(saved) = &directory.record
                 && (is_restored
-                    || saved.requirements.record_id.0 > 0 && self.store.view.workloads.contains_key(workload))
+                    || (saved.requirements.record_id.0 > 0 && self.store.view.workloads.contains_key(workload)))
             {
                 repair_record(
                     self.store.view.workloads.entry(workload.clone()).or_insert_with(|| saved.clone()),
@@ -268,7 +268,7 @@ impl SimCluster {
         let process = self.hosts[name].processes.get(workload)?;
         let is_primary = process.role == Role::Primary;
         let is_taking_over = process.role == Role::Claiming && !process.primary_holder.starts_with('.');
-        if !is_primary && !is_taking_over || process.generation == Generation(0) {
+        if (!is_primary && !is_taking_over) || process.generation == Generation(0) {
             return None;
         }
         let own = self.store.arbiter.get_claim(&workload.0, process.generation).ok()?;
@@ -365,7 +365,7 @@ impl SimCluster {
                 }
                 step => step,
             };
-            if is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload))
+            if (is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload)))
                 || !needs_current_view(&step)
             {
                 self.host_mut(&name.0).reconciler = Some(reconciler);

@@ -41,7 +41,7 @@ impl SimCluster {
             let used_bytes = disk.map_or(0, |disk| disk.usage.used_bytes);
             taken_bytes += used_bytes;
             let is_home = record.home == *name && record.requested.desired != DesiredState::Deleted;
-            let is_in_use = is_home && record.requested.desired == DesiredState::Running
+            let is_in_use = (is_home && record.requested.desired == DesiredState::Running)
                 || sim_host.processes.contains_key(workload);
             if record.requirements.volumes.contains(&workload.0) && (is_home || is_in_use || disk.is_some()) {
                 let capacity = self.capacity_of(disk).promised(!is_in_use);

@@ -449,7 +449,7 @@ impl SimCluster {
             let is_start_pending = record.phase.start().is_some_and(|start| start > last_number);
             for (_, history) in self.histories.iter_mut().filter(|(disk, _)| workload_of(disk) == *name) {
                 let repeats_start = history.has_wrong_disks && is_start_pending;
-                history.may_be_split |= repeats_start || erases_recovery && !home.is_up;
+                history.may_be_split |= repeats_start || (erases_recovery && !home.is_up);
             }
         }
         self.store = saved.clone();

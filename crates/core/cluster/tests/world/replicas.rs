@@ -139,7 +139,7 @@ impl SimCluster {
             Role::Joining { primary, until } => {
                 let is_target = |peer: &Process| peer.join.as_ref() == Some(host);
                 let cannot_write = is_disk_full || self.hosts[host].has_broken_disk();
-                if !self.peer(host, &primary, workload).is_some_and(is_target) || cannot_write && until <= self.tick {
+                if !self.peer(host, &primary, workload).is_some_and(is_target) || (cannot_write && until <= self.tick) {
                     self.kill_process(host, workload);
                 } else if until <= self.tick {
                     self.complete_join(&primary, host, workload);

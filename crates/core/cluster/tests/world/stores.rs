@@ -57,7 +57,7 @@ impl SimCluster {
 
     /// Returns whether the daemon of `name` responds to that of `asking`.
     fn responds(&self, name: &HostName, asking: &HostName) -> bool {
-        self.has_working_daemon(name) && (name == asking || self.is_connected(name) && self.is_connected(asking))
+        self.has_working_daemon(name) && (name == asking || (self.is_connected(name) && self.is_connected(asking)))
     }
 
     /// Does what the daemon on the store's host does for the store.

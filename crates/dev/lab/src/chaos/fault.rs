@@ -121,7 +121,7 @@ impl Fault {
     /// Whether the workload that the fault hits is started again from its disk.
     pub fn restarts_its_workload(self) -> bool {
         matches!(self, Self::CrashGuest | Self::LostWrites | Self::OlderCopy)
-            || self.is_procedure() && !matches!(self, Self::LiveVolume | Self::RejoinHost)
+            || (self.is_procedure() && !matches!(self, Self::LiveVolume | Self::RejoinHost))
     }
 
     /// Whether it is a sequence of a user's commands.

@@ -42,8 +42,9 @@ impl DigestChecker {
         {
             let skipped = self.primary_digests(host, primary).get(index..).unwrap_or_default();
             // One icount can have several digests, with events between them.
-            let is_skipped =
-                |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own_entry;
+            let is_skipped = |candidate: &&(Icount, u64)| {
+                candidate.0 < icount || (candidate.0 == icount && **candidate != own_entry)
+            };
             let count = skipped.iter().take_while(is_skipped).count();
             let skipped = if skipped.get(count) == Some(&own_entry) { skipped[..count].to_vec() } else { Vec::new() };
             index += skipped.len();

@@ -149,7 +149,7 @@ impl ModelState {
             }
             ProcessState::Down(_) => None,
         };
-        if host_state.paused || timeout.is_some() && self.budget.ticks[host] > 0 {
+        if host_state.paused || (timeout.is_some() && self.budget.ticks[host] > 0) {
             actions.push(Action::Tick { host });
         }
     }

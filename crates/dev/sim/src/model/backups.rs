@@ -140,7 +140,7 @@ impl ModelState {
         let chosen: Vec<_> = backups_before.iter().filter(|backup| !remaining.contains(backup)).collect();
         // The primary knows only what a backup has reported.
         let is_known_isolated = |backup: usize| self.hosts[backup].is_reported_isolated;
-        if chosen.len() > 1 || was_isolated && chosen.iter().any(|backup| is_known_isolated(**backup)) {
+        if chosen.len() > 1 || (was_isolated && chosen.iter().any(|backup| is_known_isolated(**backup))) {
             self.failure.get_or_insert(Failure::WrongSuccessor);
         }
     }

@@ -41,7 +41,7 @@ impl ModelState {
     /// Returns false if the strategy may not change now.
     pub(super) fn change_strategy(&mut self, host: usize) -> bool {
         let ProcessState::Primary(primary) = &self.hosts[host].process else { return false };
-        if primary.backups().next().is_none() || primary.is_speculating() && !primary.is_synchronized() {
+        if primary.backups().next().is_none() || (primary.is_speculating() && !primary.is_synchronized()) {
             return false;
         }
         self.set_strategy(host, if primary.is_speculating() { Strategy::Lockstep } else { REMUS });

@@ -86,7 +86,7 @@ impl ModelState {
     /// replacement needs a different host.
     pub(super) fn can_join_on(&self, host: usize, to: usize) -> bool {
         let may_have_backup = self.budget.allow_replacement || self.budget.allow_second_backup;
-        self.hosts[host].runs_unprotected() || may_have_backup && !self.hosts[host].backup_hosts().contains(&to)
+        self.hosts[host].runs_unprotected() || (may_have_backup && !self.hosts[host].backup_hosts().contains(&to))
     }
 
     /// Returns the backup that a new one has replaced, and that is still to be dismissed.

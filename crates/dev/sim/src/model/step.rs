@@ -231,8 +231,8 @@ impl ModelState {
         let Some((role, generation)) = host_state.role() else { return };
         let holder = self.holder(host);
         if role == Role::Claiming
-            || role != Role::Unprotected && host_state.handed_over
-            || role == Role::Primary && host_state.lease_expired()
+            || (role != Role::Unprotected && host_state.handed_over)
+            || (role == Role::Primary && host_state.lease_expired())
         {
             self.failure.get_or_insert(Failure::ReleasedWithoutLease);
         }

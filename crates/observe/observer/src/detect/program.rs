@@ -64,7 +64,7 @@ fn find_remote_shells(view: &GuestView, findings: &mut Vec<Finding>) {
             let has_script = process.args.split(' ').skip(1).any(|arg| !arg.starts_with('-'));
             let is_shell = process.comm.ends_with("sh");
             // The commands of a script inherit its connection.
-            if !has_script && (is_shell || is_outgoing && !readers.contains(&process.ppid)) {
+            if !has_script && (is_shell || (is_outgoing && !readers.contains(&process.ppid))) {
                 let direction = if is_outgoing { "reverse" } else { "remote" };
                 let message = format!("{} is a {direction} shell connected to {}", process.comm, socket.peer);
                 let evidence =

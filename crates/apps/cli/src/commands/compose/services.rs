@@ -357,7 +357,7 @@ pub fn down(project: &Project, args: &DownArgs, global: &GlobalArgs) -> Result<(
     let mut volumes = if args.volumes && has_cluster { global.daemon()?.volumes(false)? } else { Vec::new() };
     for volume in &volumes {
         let is_removed = workloads.iter().any(|info| volume.workload.as_ref() == Some(&info.name));
-        if is_removed || volume.workload.is_none() && volume.name.starts_with(&format!("{}_", project.name)) {
+        if is_removed || (volume.workload.is_none() && volume.name.starts_with(&format!("{}_", project.name))) {
             crate::commands::volume::objects::report_kept(volume);
         }
     }

@@ -79,7 +79,7 @@ impl Server {
         let is_floor = System::FLOORS.contains(&system);
         let relay = is_floor.then(|| start_relay(system, directory.path(), &primary_prefix)).transpose()?;
         let instance = if system == System::Linux || is_floor {
-            let row = &Row { is_on_one_core: row.is_on_one_core || is_floor && row.cpus == 1, ..*row };
+            let row = &Row { is_on_one_core: row.is_on_one_core || (is_floor && row.cpus == 1), ..*row };
             let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_prefix, &program)?);
             Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {

@@ -155,7 +155,7 @@ pub(super) fn shift_right_jam_wide(x: u128, shift: u32) -> u128 {
 #[inline]
 pub(super) fn rounds_up(sign: bool, odd: bool, rest: u64, half: u64, rm: Rounding) -> bool {
     match rm {
-        Rounding::Rne => rest > half || rest == half && odd,
+        Rounding::Rne => rest > half || (rest == half && odd),
         Rounding::Rtz => false,
         Rounding::Rdn => sign && rest != 0,
         Rounding::Rup => !sign && rest != 0,

@@ -138,7 +138,8 @@ where
     if narrow[..used].iter().any(|x| x.is_nan()) {
         let signals = narrow[..used].iter().any(|x| x.is_signaling());
         let [a, b, _] = narrow;
-        let is_infinity_times_zero = used == 3 && (a.is_infinite() && b.is_zero() || a.is_zero() && b.is_infinite());
+        let is_infinity_times_zero =
+            used == 3 && ((a.is_infinite() && b.is_zero()) || (a.is_zero() && b.is_infinite()));
         bits = F::NAN;
         flags = if signals || is_infinity_times_zero { NV } else { 0 };
     }
