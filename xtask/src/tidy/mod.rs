@@ -4,6 +4,7 @@
 //! run shows every problem.
 
 mod closures;
+mod conditions;
 mod deps;
 mod doctests;
 mod formats;
@@ -61,6 +62,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(test_modules::check(&tree));
     problems.extend(statements::check(&sources));
     problems.extend(closures::check(&sources));
+    problems.extend(conditions::check(&sources));
     problems.extend(doctests::check(&sources));
     problems.extend(hints::check(&tree));
     problems.extend(unsafe_code::check(&sources));
