@@ -77,10 +77,6 @@ pub(crate) struct ProgramHandle {
     pub(crate) exec_count: u64,
 }
 
-/// A mount of any container.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct MountId(pub(crate) u16);
-
 /// `kernel.pid_max`.
 ///
 /// Each container has its own PID namespace. The library OS identifies a thread, process, group or session by its *global

@@ -88,11 +88,7 @@ mod backend;
 #[cfg(target_arch = "x86_64")]
 mod cpu_mask;
 #[cfg(target_arch = "x86_64")]
-mod cpus;
-#[cfg(target_arch = "x86_64")]
 mod credentials;
-#[cfg(target_arch = "x86_64")]
-mod exec_sessions;
 #[cfg(target_arch = "x86_64")]
 mod fs;
 #[cfg(target_arch = "x86_64")]
@@ -110,19 +106,15 @@ mod mm;
 #[cfg(target_arch = "x86_64")]
 mod net;
 #[cfg(target_arch = "x86_64")]
+mod node;
+#[cfg(target_arch = "x86_64")]
 mod procfs;
 #[cfg(target_arch = "x86_64")]
 mod query;
 #[cfg(target_arch = "x86_64")]
 mod random;
 #[cfg(target_arch = "x86_64")]
-mod run_queue;
-#[cfg(target_arch = "x86_64")]
-mod scheduler;
-#[cfg(target_arch = "x86_64")]
-mod signal;
-#[cfg(target_arch = "x86_64")]
-mod start;
+mod supervisor;
 #[cfg(target_arch = "x86_64")]
 mod syscall;
 #[cfg(target_arch = "x86_64")]
@@ -132,9 +124,11 @@ mod table;
 #[cfg(target_arch = "x86_64")]
 mod task;
 #[cfg(target_arch = "x86_64")]
-mod time;
+mod timers;
 #[cfg(target_arch = "x86_64")]
 mod tty;
+#[cfg(target_arch = "x86_64")]
+mod vma;
 #[cfg(target_arch = "x86_64")]
 mod wait_queue;
 
@@ -160,8 +154,8 @@ pub use mm::usage::{MemoryRequest, OomVictim};
 #[cfg(target_arch = "x86_64")]
 pub use query::QueryHost;
 #[cfg(target_arch = "x86_64")]
-pub use scheduler::Preemption;
-#[cfg(target_arch = "x86_64")]
 pub use syscall::{ClockSyscalls, FastPathState, SYSCALLS, Support, SyscallInfo};
+#[cfg(target_arch = "x86_64")]
+pub use task::scheduler::Preemption;
 #[cfg(target_arch = "x86_64")]
 pub use task::start_error::StartError;

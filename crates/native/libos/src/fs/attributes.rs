@@ -5,9 +5,10 @@
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::permission::{EXECUTE_BITS, MODE_BITS, Permissions};
-use crate::fs::vfs::{Node, S_IFDIR, S_IFLNK, S_IFMT};
+use crate::fs::vfs::{S_IFDIR, S_IFLNK, S_IFMT};
 use crate::ids::Ino;
 use crate::kernel::Libos;
+use crate::node::Node;
 use linux_raw_sys::general::{CAP_FSETID, IN_ACCESS, IN_ATTRIB, IN_MODIFY, O_NOATIME, S_ISGID, S_ISUID, W_OK};
 
 /// The new value of a file time.

@@ -8,19 +8,18 @@
 
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
-use serde::{Deserialize, Serialize};
-
 use crate::fs::vfs::InodeData;
 use crate::fs::volume::file::StoredData;
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
+use crate::vma::{PAGE, SharedObject, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use core::ops::Range;
 use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, IN_MODIFY};
 use pollux_volume::BlockMap;
+use serde::{Deserialize, Serialize};
 
 pub(crate) const MAX_FILE_SIZE: u64 = 1 << 43;
 

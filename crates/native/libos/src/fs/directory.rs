@@ -5,10 +5,10 @@
 //! Source: getdents(2).
 
 use crate::abi::Errno;
-use crate::fs::vfs::Node;
 use crate::fs::volume::id_of;
 use crate::ids::{Ino, PID_MAX, container_of, first_pid, local_id};
 use crate::kernel::Libos;
+use crate::node::Node;
 use alloc::format;
 use alloc::vec::Vec;
 use linux_raw_sys::general::DT_DIR;

@@ -4,9 +4,9 @@
 
 use crate::abi::Errno;
 use crate::fs::sigio::Recipient;
-use crate::fs::vfs::Node;
 use crate::ids::{FileId, Ino};
 use crate::kernel::Libos;
+use crate::node::Node;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

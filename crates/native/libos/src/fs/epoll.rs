@@ -154,7 +154,7 @@ impl Epolls {
         self.table.insert(Epoll::default())
     }
 
-    pub(super) fn may_have_events(&self, id: EpollId) -> bool {
+    pub(crate) fn may_have_events(&self, id: EpollId) -> bool {
         self.table.get(id).is_some_and(|epoll| epoll.ready_list.len() > epoll.removed_count)
     }
 
@@ -252,7 +252,7 @@ impl Libos {
     }
 
     /// Offers the events of an instance's exclusive watches to other instances, because no task will take them.
-    pub(super) fn repeat_exclusive_events(&mut self, id: EpollId) {
+    pub(crate) fn repeat_exclusive_events(&mut self, id: EpollId) {
         let Some(epoll) = self.epolls.table.get(id) else { return };
         let listed = epoll.ready_list.iter().filter_map(|&watch_id| epoll.watches.get(watch_id));
         let files: Vec<FileId> = listed.filter(|watch| watch.is_exclusive()).map(|watch| watch.file).collect();

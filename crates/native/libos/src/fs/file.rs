@@ -8,13 +8,15 @@ use crate::backend::Backend;
 use crate::fs::dnotify::DirectoryWatches;
 use crate::fs::lease::Leases;
 use crate::fs::sigio::SignalOwners;
-use crate::fs::vfs::{Device, Node};
+use crate::fs::vfs::Device;
 use crate::ids::{
     EpollId, EventFdId, FileId, Ino, InotifyId, PipeId, ProcessHandle, ProgramHandle, QueueId, SocketId, TerminalEnd,
     TimerId,
 };
 use crate::kernel::Libos;
+use crate::node::Node;
 use crate::table::Table;
+use crate::task::descriptors::ResolvedFd;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -95,19 +97,6 @@ pub(crate) struct OpenFile {
     pub(crate) path: Vec<u8>,
     /// The user and group that own a file without a node.
     pub(crate) owner: (u32, u32),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Fd {
-    pub(crate) file: FileId,
-    pub(crate) close_on_exec: bool,
-}
-
-/// A descriptor number, and the open file that it referred to when a syscall looked it up.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct ResolvedFd {
-    pub(crate) fd: i32,
-    pub(crate) file: FileId,
 }
 
 #[derive(Default, Serialize, Deserialize)]

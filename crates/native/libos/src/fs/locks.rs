@@ -10,9 +10,9 @@
 
 use crate::abi::Errno;
 use crate::backend::TaskId;
-use crate::fs::vfs::Node;
 use crate::ids::{FileId, visible_id};
 use crate::kernel::Libos;
+use crate::node::Node;
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -8,8 +8,9 @@
 use crate::abi::Errno;
 use crate::container::TmpfsConfig;
 use crate::fs::namespace::Namespace;
-use crate::fs::vfs::{Node, Vfs};
-use crate::ids::{Ino, MountId};
+use crate::fs::vfs::Vfs;
+use crate::ids::Ino;
+use crate::node::{MountId, Node};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

@@ -7,13 +7,12 @@ use crate::fs::contents::FileContents;
 use crate::fs::file::{FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
 use crate::fs::mount::INTERNAL_MOUNT;
 use crate::fs::path::PathLookup;
-use crate::fs::permission::MODE_BITS;
-use crate::fs::permission::Permissions;
-use crate::fs::proc::{ProcNode, ProcessFile};
-use crate::fs::vfs::{FIRST_MINOR, InodeData, Node, S_IFREG};
+use crate::fs::permission::{MODE_BITS, Permissions};
+use crate::fs::vfs::{FIRST_MINOR, InodeData, S_IFREG};
 use crate::fs::volume::id_of;
 use crate::ids::FileId;
 use crate::kernel::Libos;
+use crate::node::{Node, ProcNode, ProcessFile};
 use alloc::format;
 use linux_raw_sys::general::{O_CREAT, O_DIRECTORY, O_EXCL, O_LARGEFILE, O_NOATIME, O_PATH, O_TRUNC, R_OK, W_OK};
 

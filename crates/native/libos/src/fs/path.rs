@@ -6,11 +6,10 @@
 
 use crate::abi::{Errno, abi_flags};
 use crate::fs::file::FileKind;
-use crate::fs::proc;
-use crate::fs::proc::ProcNode;
-use crate::fs::vfs::{InodeData, NAME_MAX, Node};
+use crate::fs::vfs::{InodeData, NAME_MAX};
 use crate::ids::Ino;
 use crate::kernel::Libos;
+use crate::node::{self, Node, ProcNode};
 use alloc::vec::Vec;
 use linux_raw_sys::general::X_OK;
 
@@ -247,7 +246,7 @@ impl Libos {
     pub(crate) fn path_of(&self, node: Node) -> Vec<u8> {
         match node {
             Node::File(..) => self.vfs.path_of(node).unwrap_or_else(|| b"(deleted)".to_vec()),
-            Node::Proc(at) => proc::path(at),
+            Node::Proc(at) => node::path(at),
             Node::Open(file) => self.files.get(file).map_or(Vec::new(), |file| file.path.clone()),
         }
     }
@@ -278,7 +277,7 @@ impl Libos {
     pub(crate) fn is_directory(&self, node: Node) -> bool {
         match node {
             Node::File(ino, _) => self.vfs.directory(ino).is_ok(),
-            Node::Proc(at) => proc::is_directory(at),
+            Node::Proc(at) => node::is_directory(at),
             Node::Open(file) => self.files.get(file).and_then(|file| file.node).is_some_and(|node| match node {
                 Node::Open(_) => false,
                 node => self.is_directory(node),

@@ -6,10 +6,10 @@
 use crate::LibosConfig;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
-use crate::fs::proc::SystemFile;
-use crate::fs::vfs::{Device, InodeData, Node, S_IFCHR, S_IFLNK, S_IFREG, SyntheticFile, Vfs};
+use crate::fs::vfs::{Device, InodeData, S_IFCHR, S_IFLNK, S_IFREG, SyntheticFile, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
+use crate::node::{Node, SystemFile};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -7,7 +7,7 @@ use crate::credentials::Ids;
 use crate::fs::file::FileKind;
 use crate::ids::FileId;
 use crate::kernel::Libos;
-use crate::signal::{self, SigInfo};
+use crate::task::signal::{self, SigInfo};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

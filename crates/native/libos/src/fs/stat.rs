@@ -6,10 +6,11 @@ use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
 use crate::fs::file::FileKind;
 use crate::fs::mount::{FileSystemType, INTERNAL_MOUNT};
-use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, S_IFCHR, S_IFIFO, S_IFSOCK, anonymous_device};
+use crate::fs::vfs::{MAX_FILES, NAME_MAX, S_IFCHR, S_IFIFO, S_IFSOCK, anonymous_device};
 use crate::fs::volume::volume_of;
-use crate::ids::{FileId, MountId, container_of};
+use crate::ids::{FileId, container_of};
 use crate::kernel::Libos;
+use crate::node::{MountId, Node};
 use crate::table::Key;
 use linux_raw_sys::general::{ANON_INODE_FS_MAGIC, PIPEFS_MAGIC, PROC_SUPER_MAGIC, SOCKFS_MAGIC, TMPFS_MAGIC};
 

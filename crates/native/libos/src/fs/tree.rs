@@ -7,10 +7,11 @@
 use crate::abi::{Errno, abi_flags};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::{Inode, InodeData, Node, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
+use crate::fs::vfs::{Inode, InodeData, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::kernel::Libos;
+use crate::node::Node;
 use linux_raw_sys::general::{CAP_MKNOD, IN_CREATE, IN_DELETE, W_OK, X_OK};
 use pollux_volume::name_bytes;
 

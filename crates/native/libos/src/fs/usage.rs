@@ -3,7 +3,7 @@
 //! Mappings are counted in pages, because splitting and merging them leaves that number as it is.
 
 use crate::ids::Ino;
-use crate::mm::address_space::Vma;
+use crate::vma::Vma;
 use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 

@@ -10,10 +10,10 @@ use crate::abi::{Errno, Stat};
 use crate::fs::contents::FileContents;
 use crate::fs::image::RootImageError;
 use crate::fs::mount::Mounts;
-use crate::fs::proc::{ProcNode, SystemFile};
 use crate::fs::usage::FileUsage;
 use crate::fs::volume::writeback::VolumeState;
-use crate::ids::{FileId, Ino, MountId, PipeId};
+use crate::ids::{Ino, PipeId};
+use crate::node::{Node, SystemFile};
 use crate::serde_support::is_default;
 use crate::{LibosConfig, RootImage};
 use alloc::boxed::Box;
@@ -35,17 +35,6 @@ pub(crate) const FIRST_MINOR: u16 = 1;
 /// Returns the `st_dev` of a file system without a block device, whose major number is 0.
 pub(crate) fn anonymous_device(minor: u16) -> u64 {
     u64::from(minor & 0xff) | u64::from(minor & !0xff) << 12
-}
-
-/// The target of a path.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) enum Node {
-    /// An inode, and the mount through which the path has reached it.
-    File(Ino, MountId),
-    /// An entry under `/proc/PID`.
-    Proc(ProcNode),
-    /// An open file, by its ID.
-    Open(FileId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -7,11 +7,12 @@
 use crate::abi::{Errno, abi_flags};
 use crate::credentials::FileCapabilities;
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::{Node, S_IFDIR, S_IFMT, S_IFREG, Vfs};
+use crate::fs::vfs::{S_IFDIR, S_IFMT, S_IFREG, Vfs};
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::PAGE;
+use crate::node::Node;
+use crate::vma::PAGE;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SETFCAP, CAP_SYS_ADMIN, IN_ATTRIB, R_OK, S_ISVTX, W_OK};
 use pollux_volume::{Xattrs, xattr_bytes};

@@ -6,7 +6,7 @@ use crate::ipc::msg::Queue;
 use crate::ipc::shm::Segment;
 use crate::ipc::sysv::IpcObject;
 use crate::kernel::Libos;
-use crate::mm::address_space::page_align_up;
+use crate::vma::page_align_up;
 use alloc::format;
 use alloc::string::String;
 

@@ -2,8 +2,9 @@
 //!
 //! Invariant: the gaps are exactly the maximal ranges within [`MMAP_AREAS`] that no mapping overlaps.
 
-use crate::mm::address_space::{MMAP_AREAS, PAGE, Vma};
+use crate::mm::address_space::MMAP_AREAS;
 use crate::mm::ranges::RangeMap;
+use crate::vma::{PAGE, Vma};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -88,7 +89,8 @@ impl Gaps {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mm::address_space::{READ_WRITE, VmaName};
+    use crate::mm::address_space::READ_WRITE;
+    use crate::vma::VmaName;
 
     #[test]
     fn index_finds_what_a_search_of_all_mappings_finds() {

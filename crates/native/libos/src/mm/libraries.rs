@@ -49,7 +49,8 @@ impl LibraryAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mm::address_space::{PAGE, READ_WRITE, Vma};
+    use crate::mm::address_space::READ_WRITE;
+    use crate::vma::{PAGE, Vma, VmaName};
 
     #[test]
     fn library_keeps_its_address_unless_that_is_in_use() {
@@ -59,7 +60,7 @@ mod tests {
         let second = libraries.choose(&space, 2, PAGE).expect("the space is empty");
         assert_ne!(first, second);
         assert_eq!(libraries.choose(&space, 2, PAGE), Some(second));
-        space.vmas.insert(second..second + PAGE, Vma::private(READ_WRITE, crate::mm::address_space::VmaName::None));
+        space.vmas.insert(second..second + PAGE, Vma::private(READ_WRITE, VmaName::None));
         assert_eq!(libraries.choose(&space, 2, PAGE), Some(first));
         assert!(libraries.choose(&space, 3, 4 << 30).is_some_and(|start| start < LIBRARY_ADDRESSES.start));
     }

@@ -3,9 +3,8 @@
 use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{AddressSpaceId, Backend, MapChange};
 use crate::kernel::Libos;
-use crate::mm::address_space::{
-    AddressSpace, Backing, MAX_STACK_BYTES, PAGE, READ_WRITE, STACK_END, STACK_GUARD_BYTES, Vma, VmaFlags, VmaName,
-};
+use crate::mm::address_space::{AddressSpace, MAX_STACK_BYTES, READ_WRITE, STACK_END, STACK_GUARD_BYTES};
+use crate::vma::{Backing, PAGE, Vma, VmaFlags, VmaName};
 use alloc::vec::Vec;
 use core::ops::Range;
 

@@ -4,8 +4,5 @@ pub(crate) mod address_space;
 mod gaps;
 pub(crate) mod libraries;
 mod mapping;
-pub(crate) mod objects;
 pub(crate) mod ranges;
 pub(crate) mod usage;
-
-pub(crate) use address_space::PAGE;

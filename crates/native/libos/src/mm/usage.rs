@@ -6,10 +6,10 @@
 //!
 //! Source: proc_meminfo(5), proc_pid_oom_score_adj(5); Linux, `Documentation/admin-guide/cgroup-v2.rst`.
 
-use super::PAGE;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::kernel::Libos;
+use crate::vma::PAGE;
 use alloc::string::String;
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};

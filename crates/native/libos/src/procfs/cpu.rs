@@ -4,8 +4,8 @@
 //! Source: proc_cpuinfo(5); Intel SDM, volume 2, `CPUID`; Linux, `Documentation/ABI/testing/sysfs-devices-system-cpu`.
 
 use crate::cpu_mask::format_list;
-use crate::fs::proc::SystemFile::{self, Generated, Link, Number, OfDevice, Text};
 use crate::kernel::Libos;
+use crate::node::SystemFile::{self, Generated, Link, Number, OfDevice, Text};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;

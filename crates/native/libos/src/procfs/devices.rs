@@ -5,10 +5,10 @@
 
 use crate::config::LibosConfig;
 use crate::fs::block_statistics::{DeviceStatistics, SECTOR_BYTES, device_minor, device_name};
-use crate::fs::proc::SystemFile::{self, Link, Number, OfDevice, Text};
 use crate::kernel::Libos;
 use crate::net::counters::LinkCounters;
 use crate::net::netlink::{Interface, QUEUE_LENGTH};
+use crate::node::SystemFile::{self, Link, Number, OfDevice, Text};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

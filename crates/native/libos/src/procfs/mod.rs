@@ -15,11 +15,11 @@ pub(crate) use system::{FILE_SYSTEM_TYPES, random_uuid, system_files};
 
 use crate::abi::{Errno, Stat};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
-use crate::fs::proc::{NAMESPACES, ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
 use crate::fs::stat::PROC_MINOR;
-use crate::fs::vfs::{Node, anonymous_device};
+use crate::fs::vfs::anonymous_device;
 use crate::ids::{ProcessHandle, ProgramHandle, container_of, global_id, local_id};
 use crate::kernel::Libos;
+use crate::node::{NAMESPACES, Node, ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
 use crate::task::process::Process;
 use alloc::format;
 use alloc::string::ToString;

@@ -5,7 +5,7 @@
 use super::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::abi::time::NS_PER_SECOND;
 use crate::abi::{Errno, KERNEL_VERSION, abi_flags, abi_structs};
-use crate::mm::PAGE;
+use crate::vma::PAGE;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SYS_ADMIN, membarrier_cmd};
 use linux_raw_sys::system::{__NEW_UTS_LEN, sysinfo};

@@ -4,7 +4,7 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::container::ResourceLimit;
-use crate::signal::MAX_QUEUED_SIGNALS;
+use crate::task::signal::MAX_QUEUED_SIGNALS;
 use linux_raw_sys::general::{
     RLIM_NLIMITS, RLIMIT_CORE, RLIMIT_MEMLOCK, RLIMIT_MSGQUEUE, RLIMIT_NICE, RLIMIT_NOFILE, RLIMIT_NPROC,
     RLIMIT_RTPRIO, RLIMIT_SIGPENDING, RLIMIT_STACK, rlimit64,

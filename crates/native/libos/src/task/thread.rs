@@ -6,16 +6,16 @@ use crate::backend::TaskId;
 use crate::cpu_mask::CpuMask;
 use crate::credentials::Credentials;
 use crate::ids::FileId;
-use serde::{Deserialize, Serialize};
-
-use crate::signal::PendingSignals;
+use crate::task::clock::Usage;
+use crate::task::descriptors::ResolvedFd;
 use crate::task::seccomp::Seccomp;
-use crate::time::clock::Usage;
+use crate::task::signal::PendingSignals;
 use crate::wait_queue::{AlarmId, WaitEntry, WaitKey, WaitMode};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{SCHED_NORMAL, SCHED_RESET_ON_FORK};
 use pollux_types::VirtTime;
+use serde::{Deserialize, Serialize};
 
 /// The size of a thread's name, including a NUL byte.
 pub(crate) const NAME_BYTES: usize = 16;
@@ -109,7 +109,7 @@ pub(crate) struct SyscallProgress {
     /// The messages that `sendmmsg` or `recvmmsg` has completed, and the time limit of the whole batch.
     pub(crate) batch: (u32, Option<VirtTime>),
     /// Set when the syscall only waits for its changes to become durable.
-    pub(crate) sync_wait: Option<crate::fs::volume::disk::SyncWait>,
+    pub(crate) sync_wait: Option<SyncWait>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -128,7 +128,7 @@ pub(crate) struct Task {
     /// The FIFO that the task holds open while it waits for the other end.
     pub(crate) opening_fifo: Option<FileId>,
     /// The open files that its blocked syscall refers to.
-    pub(crate) pinned_files: Vec<crate::fs::file::ResolvedFd>,
+    pub(crate) pinned_files: Vec<ResolvedFd>,
     pub(crate) wait_entries: Vec<WaitEntry>,
     /// The exclusive wait from which it was woken, until it has retried its syscall.
     pub(crate) wakeup: Option<(WaitKey, WaitMode)>,
@@ -188,4 +188,16 @@ impl Task {
         let len = name.len().min(NAME_BYTES - 1);
         self.name[..len].copy_from_slice(&name[..len]);
     }
+}
+
+/// State of a syscall that waits for durability.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct SyncWait {
+    /// The volume being awaited. The syscall covers all volumes below `end`.
+    pub(crate) volume: usize,
+    pub(crate) end: usize,
+    /// The awaited commit, once known.
+    pub(crate) commit: Option<u64>,
+    /// The syscall's return value.
+    pub(crate) result: u64,
 }

@@ -5,7 +5,7 @@
 use crate::abi::Errno;
 use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
-use crate::signal;
+use crate::task::signal;
 use crate::tty::terminal::{Terminal, WindowSize};
 use crate::wait_queue::{Readiness, WaitKey};
 use pollux_view::OutputStream;

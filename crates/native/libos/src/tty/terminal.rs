@@ -8,7 +8,7 @@
 
 use crate::abi::abi_structs;
 use crate::ids::Ino;
-use crate::signal::{SIGINT, SIGQUIT, SIGTSTP};
+use crate::task::signal::{SIGINT, SIGQUIT, SIGTSTP};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

@@ -7,7 +7,7 @@ use super::file::StoredData;
 use crate::abi::Errno;
 use crate::backend::{Backend, PAGE_CACHE};
 use crate::ids::Ino;
-use crate::mm::address_space::PAGE;
+use crate::vma::PAGE;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::ops::{Range, RangeInclusive};

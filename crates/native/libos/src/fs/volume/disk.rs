@@ -12,7 +12,7 @@ use crate::abi::Errno;
 use crate::backend::Backend;
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::PAGE;
+use crate::vma::PAGE;
 use crate::wait_queue::{Alarm, WaitKey};
 use crate::{LibosConfig, VolumeConfig};
 use alloc::boxed::Box;
@@ -508,16 +508,4 @@ impl Libos {
             }
         }
     }
-}
-
-/// State of a syscall that waits for durability.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct SyncWait {
-    /// The volume being awaited. The syscall covers all volumes below `end`.
-    pub(crate) volume: usize,
-    pub(crate) end: usize,
-    /// The awaited commit, once known.
-    pub(crate) commit: Option<u64>,
-    /// The syscall's return value.
-    pub(crate) result: u64,
 }

@@ -14,7 +14,7 @@ use crate::fs::contents::{FileContents, page_chunks};
 use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
+use crate::vma::{PAGE, SharedObject, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

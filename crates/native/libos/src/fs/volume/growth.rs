@@ -11,7 +11,7 @@ use crate::fs::contents::FileContents;
 use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::PAGE;
+use crate::vma::PAGE;
 use crate::wait_queue::WaitKey;
 use pollux_types::SlotId;
 use pollux_volume::{CAPACITY_BYTES, Geometry};

@@ -13,7 +13,7 @@ use crate::fs::image::{self, RootImageError};
 use crate::fs::vfs::{FIRST_MINOR, InodeData, S_IFDIR, S_IFMT, Vfs};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::PAGE;
+use crate::vma::PAGE;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;

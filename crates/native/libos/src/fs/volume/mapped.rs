@@ -11,7 +11,7 @@ use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{PAGE, SharedObject, Vma, page_align_up};
+use crate::vma::{PAGE, SharedObject, Vma, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;

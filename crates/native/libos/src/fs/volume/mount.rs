@@ -8,7 +8,7 @@ use crate::backend::Backend;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{Device, FIRST_MINOR, Inode, InodeData, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
 use crate::ids::Ino;
-use crate::mm::address_space::{PAGE, page_align_up};
+use crate::vma::{PAGE, page_align_up};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec;

@@ -13,7 +13,7 @@ use crate::abi::Errno;
 use crate::backend::{Access, AddressSpaceId, Backend, TaskId};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{Backing, PAGE, Vma};
+use crate::vma::{Backing, PAGE, Vma};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec;
 use alloc::vec::Vec;

@@ -10,7 +10,7 @@ use crate::backend::{Backend, TaskId};
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{Inode, InodeData, Vfs};
 use crate::ids::Ino;
-use crate::mm::address_space::PAGE;
+use crate::vma::PAGE;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;

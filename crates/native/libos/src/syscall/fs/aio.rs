@@ -4,10 +4,10 @@
 
 use super::io::{Direction, single_buffer};
 use crate::abi::{Errno, abi_structs};
-use crate::fs::aio::{Completion, ContextId, IoEvent, MAX_REQUESTS, ring_bytes};
 use crate::fs::file::FileKind;
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
+use crate::kernel::aio::{Completion, ContextId, IoEvent, MAX_REQUESTS, ring_bytes};
 use crate::syscall::context::{MAX_RW_COUNT, Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;

@@ -8,8 +8,9 @@ use crate::fs::file::{FileKind, is_writable};
 use crate::fs::lease::LeaseKind;
 use crate::fs::permission::Permissions;
 use crate::fs::sigio::Recipient;
-use crate::fs::vfs::{Device, Node};
+use crate::fs::vfs::Device;
 use crate::ids::FileId;
+use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::format;
 use linux_raw_sys::general::{

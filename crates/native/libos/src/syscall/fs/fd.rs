@@ -3,11 +3,11 @@
 //! Source: close(2), close_range(2), dup(2).
 
 use crate::abi::Errno;
-use crate::fs::file::{Fd, FileKind, O_CLOEXEC, O_PATH, OpenFile, ResolvedFd};
+use crate::fs::file::{FileKind, O_CLOEXEC, O_PATH, OpenFile};
 use crate::ids::FileId;
-use crate::task::sharing::Resource;
-
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::task::descriptors::{Fd, ResolvedFd};
+use crate::task::sharing::Resource;
 use linux_raw_sys::general::RLIMIT_NOFILE;
 
 const CLOSE_RANGE_UNSHARE: u32 = 2;

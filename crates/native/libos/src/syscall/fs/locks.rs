@@ -5,8 +5,8 @@
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{is_readable, is_writable};
 use crate::fs::locks::{END_OF_FILE, Lock, LockOwner, LockTarget};
-use crate::fs::vfs::Node;
 use crate::ids::{FileId, Ino};
+use crate::node::Node;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::{WaitKey, WaitMode};
 use core::ops::Range;

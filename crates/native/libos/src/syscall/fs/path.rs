@@ -4,7 +4,7 @@
 
 use crate::abi::{Errno, abi_flags};
 use crate::fs::path::{Follow, PathLookup, Resolve};
-use crate::fs::vfs::Node;
+use crate::node::Node;
 use crate::syscall::context::SyscallContext;
 use linux_raw_sys::general::AT_FDCWD;
 

@@ -2,14 +2,12 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::fs::proc::{ProcNode, SystemFile};
-use crate::fs::vfs::{InodeData, Node};
+use crate::fs::vfs::InodeData;
 use crate::ids::FileId;
+use crate::node::{Node, ProcNode, ProcessFile, SystemFile};
 use crate::syscall::context::{SyscallContext, SyscallExit};
-use crate::time::clock::Usage;
+use crate::task::clock::Usage;
 use alloc::vec::Vec;
-
-use crate::fs::proc::ProcessFile;
 
 impl SyscallContext<'_> {
     /// Generates the current text of an open file, and stores it there for later reads. May block.

@@ -8,8 +8,8 @@ use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, is_writable};
 use crate::ids::Ino;
-use crate::mm::address_space::PAGE;
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::vma::PAGE;
 use linux_raw_sys::general::{
     AT_FDCWD, F_SEAL_GROW, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC,
     POSIX_FADV_DONTNEED, POSIX_FADV_NOREUSE, POSIX_FADV_WILLNEED, W_OK,

@@ -7,10 +7,10 @@ use crate::abi::stat::{KernelStat, Statx};
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::is_writable;
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::Node;
-use crate::mm::PAGE;
+use crate::node::Node;
 use crate::procfs::FILE_SYSTEM_TYPES;
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::vma::PAGE;
 use linux_raw_sys::general::{
     self, AT_EMPTY_PATH, AT_FDCWD, AT_NO_AUTOMOUNT, AT_STATX_SYNC_TYPE, AT_SYMLINK_FOLLOW, AT_SYMLINK_NOFOLLOW,
     STATX__RESERVED, W_OK,

@@ -6,11 +6,11 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::fs::vfs::Node;
-use crate::fs::volume::disk::SyncWait;
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
+use crate::node::Node;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::task::thread::SyncWait;
 use crate::wait_queue::WaitKey;
 use linux_raw_sys::general::{SYNC_FILE_RANGE_WAIT_AFTER, SYNC_FILE_RANGE_WRITE_AND_WAIT};
 

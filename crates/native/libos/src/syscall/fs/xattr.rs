@@ -4,8 +4,8 @@
 
 use super::path::AtFlags;
 use crate::abi::Errno;
-use crate::fs::vfs::Node;
 use crate::fs::xattr::XattrFlags;
+use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{AT_FDCWD, XATTR_NAME_MAX, XATTR_SIZE_MAX};

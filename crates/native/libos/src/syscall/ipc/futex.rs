@@ -10,8 +10,8 @@
 use crate::abi::{Errno, USER_ADDRESSES, abi_structs};
 use crate::backend::TaskId;
 use crate::ids::local_id;
-use crate::mm::address_space::Backing;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::vma::Backing;
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::vec::Vec;
 use linux_raw_sys::general::*;

@@ -7,8 +7,9 @@
 use super::mapping::page_range;
 use crate::abi::{Errno, USER_ADDRESSES, abi_flags};
 use crate::backend::{AddressSpaceId, MapChange};
-use crate::mm::address_space::{Backing, MAX_MAP_COUNT, PAGE, Vma, VmaFlags, VmaName};
+use crate::mm::address_space::MAX_MAP_COUNT;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::vma::{Backing, PAGE, Vma, VmaFlags, VmaName};
 use alloc::collections::VecDeque;
 use alloc::format;
 use core::ops::Range;

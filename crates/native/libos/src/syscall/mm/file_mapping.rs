@@ -3,10 +3,10 @@
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 use crate::ids::Ino;
-use crate::mm::address_space::{Backing, SharedObject, page_align_up};
 use crate::mm::ranges::Split;
-use crate::signal::SIGXFSZ;
 use crate::syscall::context::SyscallContext;
+use crate::task::signal::SIGXFSZ;
+use crate::vma::{Backing, SharedObject, page_align_up};
 use alloc::vec;
 use core::ops::Range;
 use linux_raw_sys::general::RLIMIT_FSIZE;

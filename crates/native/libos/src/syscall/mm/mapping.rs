@@ -7,11 +7,10 @@ use crate::backend::{MapChange, Protection};
 use crate::fs::contents::SEAL_WRITES;
 use crate::fs::file::{is_readable, is_writable};
 use crate::fs::volume::volume_of;
-use crate::mm::address_space::{
-    AddressSpace, Backing, MAX_MAP_COUNT, MMAP_ADDRESSES, PAGE, READ_WRITE, Vma, VmaFlags, VmaName, page_align_up,
-};
+use crate::mm::address_space::{AddressSpace, MAX_MAP_COUNT, MMAP_ADDRESSES, READ_WRITE};
 use crate::mm::ranges::Split;
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::vma::{Backing, PAGE, Vma, VmaFlags, VmaName, page_align_up};
 use alloc::vec::Vec;
 use core::ops::Range;
 use linux_raw_sys::general::{
@@ -194,7 +193,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EACCES);
         }
         let file = self.file(fd)?;
-        if vma.protection.execute && !self.os.allows_exec(crate::fs::vfs::Node::Open(file)) {
+        if vma.protection.execute && !self.os.allows_exec(crate::node::Node::Open(file)) {
             return Err(Errno::EPERM);
         }
         let ino = self.mapped_file(fd)?;

@@ -6,7 +6,6 @@ use super::ancillary::ControlBuffer;
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
-use crate::mm::address_space::PAGE;
 use crate::net::address::{AF_UNIX, Address};
 use crate::net::buffers::MAX_DATAGRAM_BYTES;
 use crate::net::datagram::QueuedError;
@@ -15,6 +14,7 @@ use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Sock
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
 use crate::syscall::fs::io::{IoVecs, single_buffer, slice_iovecs, total_len};
+use crate::vma::PAGE;
 use crate::wait_queue::WaitKey;
 use alloc::vec;
 use core::mem::offset_of;

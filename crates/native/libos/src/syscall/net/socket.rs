@@ -4,16 +4,16 @@
 
 use crate::abi::Errno;
 use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
-use crate::fs::vfs::{InodeData, Node};
+use crate::fs::vfs::InodeData;
 use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
 use crate::net::socket::{IcmpKind, Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState, Transport};
+use crate::node::Node;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::format;
 use alloc::vec::Vec;
-use linux_raw_sys::general::CAP_NET_BIND_SERVICE;
-use linux_raw_sys::general::{CAP_NET_RAW, S_IFSOCK, W_OK};
+use linux_raw_sys::general::{CAP_NET_BIND_SERVICE, CAP_NET_RAW, S_IFSOCK, W_OK};
 use linux_raw_sys::net::{
     __kernel_sockaddr_storage, AF_MAX, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_MAX, IPPROTO_MPTCP, IPPROTO_SCTP,
     IPPROTO_UDPLITE, SHUT_RD, SHUT_RDWR, SHUT_WR, SOCK_RAW, SOL_TCP, SOL_UDP,

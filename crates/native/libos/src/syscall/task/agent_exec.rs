@@ -2,9 +2,9 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::signal::{self, SIGHUP};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::syscall::fs::file_server::FileServer;
+use crate::task::signal::{self, SIGHUP};
 use crate::task::start_error::StartError;
 use alloc::boxed::Box;
 use alloc::format;

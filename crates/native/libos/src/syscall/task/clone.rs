@@ -7,11 +7,11 @@
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::ids::{ProcessHandle, container_of, local_id};
-use crate::signal::{MAX_SIGNAL, SIGCHLD};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::task::limits::MAX_TASKS;
 use crate::task::process::Process;
 use crate::task::sharing::Resource;
+use crate::task::signal::{MAX_SIGNAL, SIGCHLD};
 use crate::task::thread::Task;
 use crate::wait_queue::WaitKey;
 use linux_raw_sys::general::{

@@ -5,11 +5,10 @@
 use crate::abi::Errno;
 use crate::abi::core_file::{FileHeader, ProcessInfo, Segment, ThreadStatus, append_note, user_regs};
 use crate::fs::path::{Follow, Resolve};
-use crate::ids::Ino;
-use crate::ids::local_id;
-use crate::mm::address_space::{Backing, PAGE, Vma, VmaFlags};
+use crate::ids::{Ino, local_id};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::CORE_DUMPED;
+use crate::vma::{Backing, PAGE, Vma, VmaFlags};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     O_CREAT, O_EXCL, O_WRONLY, RLIMIT_CORE, RLIMIT_FSIZE, SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS,

@@ -5,10 +5,10 @@
 use super::resources::ResourceUsage;
 use crate::abi::{Errno, abi_flags};
 use crate::fs::file::O_NONBLOCK;
-use crate::signal::{SIGCHLD, SigInfo};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::clock::Usage;
 use crate::task::process::{ChildEvent, Process};
-use crate::time::clock::Usage;
+use crate::task::signal::{SIGCHLD, SigInfo};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{P_ALL, P_PGID, P_PID, P_PIDFD};

@@ -3,10 +3,10 @@
 use super::exec::Program;
 use crate::abi::Errno;
 use crate::container::{ContainerConfig, StartFailure};
+use crate::fs::user::User;
 use crate::ids::{container_of, local_id};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::start_error::StartError;
-use crate::task::user::User;
 use alloc::string::ToString;
 
 impl SyscallContext<'_> {

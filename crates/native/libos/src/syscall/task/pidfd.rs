@@ -4,9 +4,8 @@
 
 use crate::abi::Errno;
 use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
-use crate::fs::proc::ProcNode;
-use crate::fs::vfs::Node;
 use crate::ids::ProcessHandle;
+use crate::node::{Node, ProcNode};
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::task::process::Process;
 use crate::task::sharing::Resource;

@@ -4,9 +4,9 @@
 
 use crate::abi::Errno;
 use crate::credentials::{Credentials, SecureBits};
-use crate::signal::MAX_SIGNAL;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::personality::Personality;
+use crate::task::signal::MAX_SIGNAL;
 use crate::task::thread::NAME_BYTES;
 use alloc::format;
 use linux_raw_sys::general::{ARCH_SET_FS, CAP_SETPCAP};

@@ -5,8 +5,8 @@
 use crate::abi::time::Timeval;
 use crate::abi::{Errno, abi_structs};
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::task::clock::Usage;
 use crate::task::limits::Limit;
-use crate::time::clock::Usage;
 use linux_raw_sys::general::{
     CAP_SYS_RESOURCE, RLIM_NLIMITS, RLIMIT_CPU, RLIMIT_STACK, RUSAGE_CHILDREN, RUSAGE_SELF, RUSAGE_THREAD, rusage,
 };

@@ -10,8 +10,8 @@ use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
 use crate::cpu_mask::CpuMask;
 use crate::ids::{container_of, local_id};
-use crate::scheduler::QUANTUM_NS;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::scheduler::QUANTUM_NS;
 use crate::task::thread::Task;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -146,7 +146,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_sched_getattr(&mut self, id: i32, addr: u64, size: u32, flags: u32) -> SyscallResult {
         let own_size = size_of::<SchedAttr>() as u32;
-        if addr == 0 || flags != 0 || size < own_size || u64::from(size) > crate::mm::PAGE {
+        if addr == 0 || flags != 0 || size < own_size || u64::from(size) > crate::vma::PAGE {
             return Err(Errno::EINVAL.into());
         }
         let scheduling = self.target_task(id)?.scheduling;

@@ -10,10 +10,10 @@ use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::credentials::Credentials;
 use crate::ids::local_id;
-use crate::signal::{self, SIGKILL, SIGSYS, SigInfo};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::bpf::Program;
 use crate::task::seccomp::{Filter, Seccomp, SyscallData, Verdict};
+use crate::task::signal::{self, SIGKILL, SIGSYS, SigInfo};
 use alloc::format;
 use alloc::string::String;
 use linux_raw_sys::general::{

@@ -8,8 +8,8 @@ use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::{FileKind, O_RDWR};
 use crate::ids::{container_of, local_id};
-use crate::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::task::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

@@ -6,8 +6,10 @@
 
 use crate::abi::Errno;
 use crate::abi::signal_frame::{AltStack, FxsaveArea, RED_ZONE, SignalFrame, frame_fpstate};
-use crate::signal::{self, SIG_DFL, SIGKILL, SIGSEGV, SIGSTOP, STOP_SIGNALS, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::task::signal::{
+    self, SIG_DFL, SIGKILL, SIGSEGV, SIGSTOP, STOP_SIGNALS, SigAction, SigInfo, UNBLOCKABLE, bit,
+};
 use crate::task::thread::TaskState;
 use linux_raw_sys::general::{SA_NODEFER, SA_ONSTACK, SA_RESETHAND, SA_RESTART, SA_RESTORER, SS_AUTODISARM};
 

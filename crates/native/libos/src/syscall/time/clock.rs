@@ -5,7 +5,7 @@
 use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK, Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::time::clock::Clock;
+use crate::task::clock::Clock;
 use linux_raw_sys::general::{
     CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_MONOTONIC_RAW, CLOCK_REALTIME, CLOCK_REALTIME_COARSE,
     CLOCK_THREAD_CPUTIME_ID, TIMER_ABSTIME, timezone,

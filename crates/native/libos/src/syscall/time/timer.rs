@@ -7,10 +7,10 @@ use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::{FileKind, O_RDWR};
 use crate::ids::TimerId;
-use crate::signal::bit;
 use crate::syscall::context::{SyscallContext, SyscallResult};
-use crate::time::clock::Clock;
-use crate::time::timer::{TimerAction, TimerSetting};
+use crate::task::clock::Clock;
+use crate::task::signal::bit;
+use crate::timers::{TimerAction, TimerSetting};
 use linux_raw_sys::general::{
     CAP_WAKE_ALARM, CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_MONOTONIC_RAW,
     CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE, ITIMER_PROF, ITIMER_REAL, ITIMER_VIRTUAL,

@@ -4,8 +4,8 @@
 
 use crate::abi::Errno;
 use crate::ids::TerminalEnd;
-use crate::signal::{self, SIG_IGN, SIGTTIN, SIGTTOU};
 use crate::syscall::context::{SyscallContext, SyscallExit};
+use crate::task::signal::{self, SIG_IGN, SIGTTIN, SIGTTOU};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use pollux_types::VirtTime;

@@ -4,11 +4,11 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK};
-use crate::fs::vfs::{Device, Node};
-use crate::ids::TerminalEnd;
-use crate::ids::visible_id;
-use crate::signal::SIGTTOU;
+use crate::fs::vfs::Device;
+use crate::ids::{TerminalEnd, visible_id};
+use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::signal::SIGTTOU;
 use crate::tty::terminal::{Terminal, Termios};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;

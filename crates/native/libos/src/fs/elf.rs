@@ -6,7 +6,7 @@ use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{Backend, Protection};
 use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::mm::address_space::{PAGE, page_align_up};
+use crate::vma::{PAGE, page_align_up};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::PATH_MAX;

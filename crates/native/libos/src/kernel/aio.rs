@@ -14,7 +14,7 @@ use crate::backend::{AddressSpaceId, Backend};
 use crate::fs::file::FileKind;
 use crate::ids::FileId;
 use crate::kernel::Libos;
-use crate::mm::address_space::page_align_up;
+use crate::vma::page_align_up;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -178,7 +178,7 @@ impl AioContexts {
 
     /// Records that the object behind `key` has changed.
     #[inline]
-    pub(super) fn wake_polls(&mut self, key: WaitKey) {
+    pub(crate) fn wake_polls(&mut self, key: WaitKey) {
         if !self.polls.is_empty() {
             let polls = self.polls_by_key.range((key, PollId::MIN)..).take_while(|entry| entry.0 == key);
             self.woken_polls.extend(polls.map(|entry| entry.1));
@@ -268,7 +268,7 @@ impl Libos {
     }
 
     /// Publishes the events whose commits have finished.
-    pub(super) fn complete_durable_requests(&mut self, backend: &mut dyn Backend) {
+    pub(crate) fn complete_durable_requests(&mut self, backend: &mut dyn Backend) {
         for (volume, commit) in self.aio.awaiting_commit.keys().copied().collect::<Vec<_>>() {
             let Some(result) = self.disks.list[volume].commit_result(commit) else { continue };
             for mut completion in self.aio.awaiting_commit.remove(&(volume, commit)).unwrap_or_default() {

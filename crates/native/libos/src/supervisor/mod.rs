@@ -6,15 +6,17 @@
 //!
 //! Source: pid_namespaces(7); Docker's reference, "Restart policies"; The Compose Specification, `depends_on`.
 
+mod hook;
+
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::Backend;
 use crate::container::{Condition, ContainerAction, ContainerReport, Dependency, Phase, RestartPolicy, StartFailure};
+use crate::fs::user::User;
 use crate::ids::{container_of, first_pid};
 use crate::kernel::Libos;
-use crate::signal::{self, SIGKILL, SIGTERM, SigInfo};
-use crate::task::hook::{HookState, Hooks};
+use crate::supervisor::hook::{HookState, Hooks};
 use crate::task::process::Process;
-use crate::task::user::User;
+use crate::task::signal::{self, SIGKILL, SIGTERM, SigInfo};
 use crate::wait_queue::{Alarm, AlarmId};
 use alloc::format;
 use alloc::vec::Vec;
@@ -50,8 +52,8 @@ pub(crate) struct Container {
     /// See [`Condition::Started`].
     has_started: bool,
     /// Whether the running first process has been sent its stop signal, or gets it after the pre-stop hook.
-    pub(super) is_stopping: bool,
-    pub(super) hooks: Hooks,
+    is_stopping: bool,
+    hooks: Hooks,
     kill_at: Option<VirtTime>,
     /// The user of the first process, once it is known.
     pub(crate) user: Option<User>,

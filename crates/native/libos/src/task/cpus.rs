@@ -10,8 +10,8 @@
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::cpu_mask::CpuMask;
 use crate::kernel::Libos;
-use crate::scheduler::Quantum;
-use crate::time::clock::{IoCounts, Usage};
+use crate::task::clock::{IoCounts, Usage};
+use crate::task::scheduler::Quantum;
 use alloc::vec;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;

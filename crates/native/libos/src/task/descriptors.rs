@@ -2,7 +2,7 @@
 //!
 //! As on Linux, two levels of bitmaps find the lowest free number: one step covers 4,096 descriptors.
 
-use crate::fs::file::Fd;
+use crate::ids::FileId;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -87,6 +87,19 @@ impl FromIterator<Fd> for FdTable {
         }
         table
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Fd {
+    pub(crate) file: FileId,
+    pub(crate) close_on_exec: bool,
+}
+
+/// A descriptor number, and the open file that it referred to when a syscall looked it up.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ResolvedFd {
+    pub(crate) fd: i32,
+    pub(crate) file: FileId,
 }
 
 #[cfg(test)]

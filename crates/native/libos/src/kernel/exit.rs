@@ -8,8 +8,8 @@
 use crate::backend::{Backend, TaskId};
 use crate::ids::{container_of, first_pid, local_id};
 use crate::kernel::Libos;
-use crate::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
 use crate::task::process::ChildEvent;
+use crate::task::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -4,17 +4,22 @@
 //! task wakes, the syscall runs again from the start and either completes or blocks again. Each syscall is
 //! therefore one function, with no suspended stack.
 
+pub(crate) mod aio;
+pub(crate) mod exec_sessions;
+mod exit;
+mod files;
+mod start;
+
 use crate::abi::{Errno, Regs};
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
 use crate::config::{LibosConfig, ORBIT_CONSOLE};
-use crate::cpus::Cpus;
 use crate::exec_agent::AGENT_CONSOLE;
-use crate::exec_sessions::ExecAgent;
 use crate::fs::block_statistics::BlockStatistics;
 use crate::fs::epoll::Epolls;
 use crate::fs::file::OpenFiles;
 use crate::fs::inotify::Inotify;
 use crate::fs::locks::Locks;
+use crate::fs::objects::ObjectUsage;
 use crate::fs::pipe::Pipe;
 use crate::fs::vfs::Vfs;
 use crate::fs::volume::disk::Disks;
@@ -25,30 +30,31 @@ use crate::ipc::mqueue::PosixQueues;
 use crate::ipc::msg::MessageQueues;
 use crate::ipc::sem::Semaphores;
 use crate::ipc::shm::Segments;
+use crate::kernel::exec_sessions::ExecAgent;
 use crate::limit_counts::{LimitCounts, LimitKind};
-use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
+use crate::mm::address_space::AddressSpace;
 use crate::mm::libraries::LibraryAddresses;
-use crate::mm::objects::ObjectUsage;
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
 use crate::procfs::{all_cache_files, random_uuid, system_files};
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
-use crate::run_queue::RunQueue;
-use crate::scheduler::Scheduler;
-use crate::signal;
-use crate::signal::SigInfo;
+use crate::supervisor::Containers;
 use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::sysctl::Sysctls;
 use crate::table::Table;
-use crate::task::container::Containers;
+use crate::task::clock::{IoCounts, LoadAverage, Usage};
+use crate::task::cpus::Cpus;
 use crate::task::process_table::ProcessTable;
+use crate::task::run_queue::RunQueue;
+use crate::task::scheduler::Scheduler;
 use crate::task::seccomp::Seccomp;
 use crate::task::sharing::Sharing;
+use crate::task::signal::{self, SigInfo};
 use crate::task::thread::{Task, TaskState};
-use crate::time::clock::{IoCounts, LoadAverage, Usage};
-use crate::time::timer::Timers;
+use crate::timers::Timers;
 use crate::tty::terminal::Terminal;
+use crate::vma::{Backing, SharedObject};
 use crate::wait_queue::{Alarm, AlarmQueue, WaitKey, WaitQueues};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
@@ -101,7 +107,7 @@ pub struct Libos {
     pub(crate) block_statistics: BlockStatistics,
     pub(crate) files: OpenFiles,
     pub(crate) locks: Locks,
-    pub(crate) aio: crate::fs::aio::AioContexts,
+    pub(crate) aio: crate::kernel::aio::AioContexts,
     pub(crate) pipes: Table<Pipe, PipeId>,
     pub(crate) sockets: Sockets,
     pub(crate) epolls: Epolls,

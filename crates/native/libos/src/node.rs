@@ -1,9 +1,9 @@
-//! The nodes of `/proc`: their names and modes. `procfs` supplies their content.
+//! What a path leads to, and the names and modes of the nodes of `/proc`. `procfs` supplies their content.
 //!
 //! Source: proc(5), proc_pid(5).
 
 use crate::backend::TaskId;
-use crate::ids::local_id;
+use crate::ids::{FileId, Ino, local_id};
 use crate::kernel::Libos;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -206,3 +206,18 @@ pub(crate) fn path(at: ProcNode) -> Vec<u8> {
     };
     format!("/proc/{relative}").into_bytes()
 }
+
+/// The target of a path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) enum Node {
+    /// An inode, and the mount through which the path has reached it.
+    File(Ino, MountId),
+    /// An entry under `/proc/PID`.
+    Proc(ProcNode),
+    /// An open file, by its ID.
+    Open(FileId),
+}
+
+/// A mount of any container.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct MountId(pub(crate) u16);

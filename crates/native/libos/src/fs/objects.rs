@@ -3,7 +3,7 @@
 //! Mappings are counted in pages, because splitting and merging them leaves that number as it is.
 
 use crate::backend::SharedMemoryId;
-use crate::mm::address_space::SharedObject;
+use crate::vma::SharedObject;
 use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
@@ -41,13 +41,13 @@ impl ObjectUsage {
     }
 
     /// Counts a mapping from the byte `offset` on.
-    pub(super) fn add_mapping(&mut self, object: SharedMemoryId, offset: u64, pages: u64) {
+    pub(crate) fn add_mapping(&mut self, object: SharedMemoryId, offset: u64, pages: u64) {
         let mappings = self.mappings.entry(object).or_default();
         mappings.pages += pages;
         mappings.attachments += u64::from(offset == 0);
     }
 
-    pub(super) fn remove_mapping(&mut self, object: SharedMemoryId, offset: u64, pages: u64) {
+    pub(crate) fn remove_mapping(&mut self, object: SharedMemoryId, offset: u64, pages: u64) {
         let mappings = self.mappings.get_mut(&object).expect("a mapping has been counted");
         mappings.pages = mappings.pages.checked_sub(pages).expect("its pages have been counted");
         mappings.attachments -= u64::from(offset == 0);

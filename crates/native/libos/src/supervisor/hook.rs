@@ -9,11 +9,12 @@ use crate::abi::Errno;
 use crate::backend::Backend;
 use crate::container::{Hook, StartFailure};
 use crate::exec_agent::ExecSpec;
-use crate::fs::file::{Fd, FileKind, O_RDWR};
+use crate::fs::file::{FileKind, O_RDWR};
 use crate::fs::vfs::Device;
 use crate::ids::{container_of, first_pid};
 use crate::kernel::Libos;
-use crate::signal::{self, SIGKILL, SigInfo};
+use crate::task::descriptors::Fd;
+use crate::task::signal::{self, SIGKILL, SigInfo};
 use alloc::format;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
@@ -132,7 +133,7 @@ impl Libos {
     }
 
     /// Ends the hook that the process `pid` has run, if any, with a shell's `status`.
-    pub(super) fn report_hook_exit(&mut self, pid: u32, status: i32) {
+    pub(crate) fn report_hook_exit(&mut self, pid: u32, status: i32) {
         let container = container_of(pid);
         for kind in HookKind::ALL {
             if *self.hook_state(container, kind) == (HookState::Running { pid }) {

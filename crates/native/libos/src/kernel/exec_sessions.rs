@@ -7,24 +7,23 @@ use crate::exec_agent::{
     AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MessageDecoder, OUTPUT_CHUNK_BYTES, OUTPUT_WINDOW,
     TerminalSize, response_output,
 };
-use crate::fs::file::{Fd, FileKind, O_RDWR, O_WRONLY};
+use crate::fs::file::{FileKind, O_RDWR, O_WRONLY};
 use crate::fs::mount::INTERNAL_MOUNT;
-use crate::fs::vfs::Node;
 use crate::ids::{PipeId, TerminalEnd};
 use crate::kernel::Libos;
 use crate::log_sessions::ContainerLog;
-use crate::signal;
-use crate::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
+use crate::node::Node;
 use crate::syscall::EXEC_PSEUDO_SYSCALL;
 use crate::syscall::task::agent_exec::AgentTask;
 use crate::table::Key;
+use crate::task::descriptors::Fd;
+use crate::task::signal::{self, MAX_SIGNAL, SIGHUP, SigInfo};
 use crate::task::start_error::StartError;
 use crate::tty::terminal::WindowSize;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
-use alloc::string::String;
-use alloc::string::ToString;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_view::OutputStream;
 use serde::{Deserialize, Serialize};

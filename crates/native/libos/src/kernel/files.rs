@@ -7,9 +7,9 @@
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::vfs::Device;
-use crate::fs::vfs::Node;
 use crate::ids::FileId;
 use crate::kernel::Libos;
+use crate::node::Node;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{O_DIRECT, SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_MAX, SEEK_SET};

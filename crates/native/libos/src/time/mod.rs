@@ -1,4 +1,0 @@
-//! Clocks and timers.
-
-pub(crate) mod clock;
-pub(crate) mod timer;
