@@ -45,14 +45,27 @@
 //!
 //! # Modules
 //!
-//! `kernel` holds the entry points, and `scheduler` the policy. `syscall` is the only module that touches registers and guest
-//! memory; its table ([`SYSCALLS`]) lists every syscall with its level of support. `abi` defines the x86-64 structures.
-//! `exec_agent` starts programs on behalf of the host, and `query` describes the guest to observers.
+//! [`Libos`] consists of subsystems. Each is a struct with private fields, and may use only those above it in this table:
 //!
-//! The subsystems are layered: `signal`, `mm`, `fs`, `time`, `task`, `ipc`, `tty`, `net`, `procfs`. Each imports only
-//! from those before it, and from the small modules that all share, such as `ids`, `credentials` and `wait_queue`.
-//! [`Libos`] is the one interface in the other direction: it owns the state of all subsystems, and each adds its
-//! operations to it as methods. `cargo xtask tidy` checks the imports.
+//! | Module | Struct | Owns |
+//! |---|---|---|
+//! | `context` | `Context` | the time, the settings, wait queues, alarms, outputs, and the queue of events |
+//! | `task` | `Tasks` | threads, processes, signals, CPUs and the scheduler |
+//! | `timers` | `Timers` | POSIX timers, interval timers and timerfds |
+//! | `fs` | `FileSystem` | inodes, mounts, volumes, shared memory, open files, pipes, locks, epoll and inotify |
+//! | `mm` | `Memory` | address spaces and their mappings |
+//! | `ipc` | `Ipc` | eventfds, message queues, semaphores and System V segments |
+//! | `tty` | `Terminals` | consoles and pseudo-terminals |
+//! | `net` | `Network` | sockets and the TCP/IP stack |
+//! | `supervisor` | `Containers` | the life cycle of containers, and the exit status |
+//!
+//! A method takes the `Context` and the subsystems that it uses as arguments. For anything further down the table, it
+//! queues an event in the `Context`. `cargo xtask tidy` checks the imports.
+//!
+//! Four modules see the whole `Libos`. `kernel` holds the entry points, carries out the events, and has the operations that
+//! span subsystems, such as the exit of a process. `syscall` decodes arguments and encodes results; its table
+//! ([`SYSCALLS`]) lists every syscall with its level of support. `procfs` generates the text of `/proc` and `/sys`, and
+//! `query` describes the guest to observers.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -86,9 +99,13 @@ mod abi;
 #[cfg(target_arch = "x86_64")]
 mod backend;
 #[cfg(target_arch = "x86_64")]
+mod context;
+#[cfg(target_arch = "x86_64")]
 mod cpu_mask;
 #[cfg(target_arch = "x86_64")]
 mod credentials;
+#[cfg(target_arch = "x86_64")]
+mod diagnostics;
 #[cfg(target_arch = "x86_64")]
 mod fs;
 #[cfg(target_arch = "x86_64")]
@@ -123,6 +140,8 @@ mod sysctl;
 mod table;
 #[cfg(target_arch = "x86_64")]
 mod task;
+#[cfg(all(test, target_arch = "x86_64"))]
+mod testing;
 #[cfg(target_arch = "x86_64")]
 mod timers;
 #[cfg(target_arch = "x86_64")]

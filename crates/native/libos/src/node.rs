@@ -4,7 +4,6 @@
 
 use crate::backend::TaskId;
 use crate::ids::{FileId, Ino, local_id};
-use crate::kernel::Libos;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -127,28 +126,6 @@ pub(crate) const NAMESPACES: [(&str, u64); 8] = [
     ("user", 0xefff_fffd),
     ("uts", 0xefff_fffe),
 ];
-
-/// The content of a file. A final newline is added where it is missing, except to an empty generated text.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SystemFile {
-    Text(&'static str),
-    Number(u64),
-    /// The value of the configured kernel parameter with this index.
-    Sysctl(usize),
-    Generated(fn(&mut Libos) -> String),
-    /// Like `Generated`, and needs a measurement of the memory usage.
-    Measured(fn(&mut Libos) -> String),
-    /// Like `Generated`, and gets this number, such as the index of a device.
-    OfDevice(fn(&Libos, usize) -> String, usize),
-    /// A symbolic link to this path.
-    Link(&'static str),
-}
-
-impl Default for SystemFile {
-    fn default() -> Self {
-        Self::Text("")
-    }
-}
 
 /// Returns the entries of a directory of a process or a thread.
 pub(crate) fn named_entries(subject: Subject) -> impl Iterator<Item = (&'static str, ProcNode)> {

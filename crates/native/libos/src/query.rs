@@ -75,26 +75,35 @@ impl Libos {
     /// Returns the process of the running task.
     #[must_use]
     pub fn current_pid(&self) -> Option<u32> {
-        self.current.map(|id| self.process_of(id.0))
+        self.tasks.current_task().map(|id| self.tasks.process_of(id.0))
     }
 
     /// Returns the readable start of a range of a process's memory. It is empty if the process does not run.
     pub fn peek_memory(&self, pid: u32, range: &Range<u64>, backend: &mut dyn Backend) -> Vec<u8> {
-        let process = self.processes.get(&pid).filter(|process| !process.tasks.is_empty());
+        let process = self.tasks.process(pid).filter(|process| !process.tasks.is_empty());
         let len = range.end.saturating_sub(range.start).min(MAX_READ_BYTES.into());
-        process.map(|process| self.read_memory(process.space, range.start, len, backend)).unwrap_or_default()
+        process
+            .map(|process| self.memory.read_memory(&self.fs, process.space, range.start, len, backend))
+            .unwrap_or_default()
     }
 
     /// Volumes are excluded, because reading one may need a disk request. The first process of the running
     /// thread's container must be able to reach the file.
     fn peek_file(&mut self, path: &str, offset: u64, len: u32, backend: &mut dyn Backend) -> Option<ByteBuf> {
-        let container = self.current_container();
-        let root = self.vfs.mounts.root_of(container);
-        let lookup = self.walk(first_pid(container), root, path.trim_start_matches('/').as_bytes(), true);
+        let container = self.tasks.current_container();
+        let root = self.fs.vfs().mounts.root_of(container);
+        let lookup = self.fs.walk(
+            &self.context,
+            &self.tasks,
+            first_pid(container),
+            root,
+            path.trim_start_matches('/').as_bytes(),
+            true,
+        );
         let node = lookup.ok()?.existing_node().ok()?;
-        let ino = self.ino_of(node).filter(|ino| volume_of(*ino).is_none())?;
+        let ino = self.fs.ino_of(node).filter(|ino| volume_of(*ino).is_none())?;
         let mut bytes = alloc::vec![0; len.min(MAX_READ_BYTES) as usize];
-        let len = self.read_file(ino, offset, &mut bytes, backend).ok()?;
+        let len = self.fs.read_file(ino, offset, &mut bytes, backend).ok()?;
         bytes.truncate(len);
         Some(bytes.into())
     }
@@ -130,17 +139,17 @@ impl<'a> Reader<'a> {
     }
 
     fn process(&self, pid: u32) -> QueryResult<&'a Process> {
-        self.os.processes.get(&pid).ok_or(QueryError::NotFound)
+        self.os.tasks.process(pid).ok_or(QueryError::NotFound)
     }
 
     fn tasks(&self, process: &'a Process) -> impl Iterator<Item = &'a Task> + use<'a> {
         let tasks = &self.os.tasks;
-        process.tasks.iter().filter_map(|id| tasks.get(id))
+        process.tasks.iter().filter_map(|&id| tasks.task(id))
     }
 
     fn name(&self, process: &'a Process) -> &'a [u8] {
         let last_name = process.last_name.split(|byte| *byte == 0).next().unwrap_or_default();
-        self.os.tasks.get(&TaskId(process.id)).map_or(last_name, Task::name)
+        self.os.tasks.task(TaskId(process.id)).map_or(last_name, Task::name)
     }
 
     fn read(&mut self, process: &Process, range: &Range<u64>, max_bytes: u64) -> Vec<u8> {
@@ -150,18 +159,19 @@ impl<'a> Reader<'a> {
 
     fn view(&mut self, used_bytes: u64) -> QueryResult<GuestView> {
         let os = self.os;
-        let memory = self.os.memory_summary();
+        let memory = self.os.memory.memory_summary(&self.os.context, &self.os.fs);
         let system = view::System {
-            hostname: self.text(&os.hostname)?,
+            hostname: self.text(os.system.hostname())?,
             release: KERNEL_RELEASE.into(),
             up_ns: self.host.backend().now().0,
-            load: os.load.get().map(|load| load as f64 / LOAD_ONE as f64),
+            load: os.tasks.load_averages().map(|load| load as f64 / LOAD_ONE as f64),
             memory_kib: memory.total / 1024,
             free_kib: memory.total.saturating_sub(used_bytes).saturating_sub(memory.files) / 1024,
             ..Default::default()
         };
-        let programs = os.processes.values().map(|process| self.program(process)).collect::<QueryResult<_>>()?;
-        let log = os.kernel_log.iter().cloned().collect();
+        let programs =
+            os.tasks.processes().values().map(|process| self.program(process)).collect::<QueryResult<_>>()?;
+        let log = os.diagnostics.kernel_log().cloned().collect();
         Ok(GuestView { icount: self.host.steps(), system, programs, sockets: self.sockets()?, log })
     }
 
@@ -180,7 +190,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the CPU time that the running ones of `tasks` have not been charged yet.
     fn uncharged_ns(&mut self, tasks: impl Iterator<Item = TaskId> + Clone) -> u64 {
-        self.os.uncharged_ns(self.host.backend().now(), |running| tasks.clone().any(|id| id == running))
+        self.os.tasks.uncharged_ns(self.host.backend().now(), |running| tasks.clone().any(|id| id == running))
     }
 
     fn summary(&mut self, process: &'a Process) -> QueryResult<view::Process> {
@@ -192,9 +202,13 @@ impl<'a> Reader<'a> {
         let state = first.map_or('Z', |task| state_letter(process, task));
         let is_leader = process.session == process.id;
         let threads = process.tasks.len() as u32;
-        let space = first.and(self.os.spaces.get(&process.space));
+        let space = first.and(self.os.memory.space(process.space));
         let terminal_name = |id: u32| {
-            if (id as usize) < self.os.config.containers.len() { "console".into() } else { format!("pts/{}", id - 1) }
+            if (id as usize) < self.os.context.config.containers.len() {
+                "console".into()
+            } else {
+                format!("pts/{}", id - 1)
+            }
         };
         Ok(view::Process {
             pid: process.id,
@@ -206,7 +220,7 @@ impl<'a> Reader<'a> {
             rss_kib: space.map_or(0, |_| self.host.resident_bytes(process.space)) / 1024,
             vsz_kib: space.map_or(0, |space| space.bytes_where(|_| true)) / 1024,
             threads,
-            tty: self.os.controlling_terminal(process.session).map(terminal_name),
+            tty: self.os.terminals.controlling_terminal(process.session).map(terminal_name),
             started_ns: process.started_ns,
             cpu_ns: process.usage.cpu_ns.saturating_add(self.uncharged_ns(process.tasks.iter().copied())),
             nice,
@@ -262,8 +276,8 @@ impl<'a> Reader<'a> {
 
     /// Returns the path of a file. `last_path` is used if it has none, or only an older link.
     fn file_name(&self, pid: u32, ino: Ino, last_path: &[u8]) -> Vec<u8> {
-        match self.os.vfs.get(ino).is_ok_and(|inode| inode.nlink > 0) {
-            true => self.os.vfs.path_in(container_of(pid), ino).unwrap_or_else(|| last_path.into()),
+        match self.os.fs.vfs().get(ino).is_ok_and(|inode| inode.nlink > 0) {
+            true => self.os.fs.vfs().path_in(container_of(pid), ino).unwrap_or_else(|| last_path.into()),
             false => [last_path.strip_suffix(b" (deleted)").unwrap_or(last_path), b" (deleted)"].concat(),
         }
     }
@@ -275,7 +289,7 @@ impl<'a> Reader<'a> {
 
     fn mappings(&mut self, pid: u32, is_wanted: fn(&Vma) -> bool) -> QueryResult<Vec<view::Mapping>> {
         let process = self.process(pid)?;
-        let space = if process.tasks.is_empty() { None } else { self.os.spaces.get(&process.space) };
+        let space = if process.tasks.is_empty() { None } else { self.os.memory.space(process.space) };
         let describe = |(Range { start, end }, vma): (Range<u64>, &Vma)| {
             let name = match vma.file {
                 Some((ino, _)) if Some(ino) == process.program.ino => self.executable(process),
@@ -293,7 +307,7 @@ impl<'a> Reader<'a> {
     fn files(&mut self, pid: u32) -> QueryResult<Vec<view::File>> {
         let mut files = Vec::new();
         for (fd, entry) in (0..).zip(self.process(pid)?.fds.iter()) {
-            let Some(file) = entry.and_then(|entry| self.os.files.get(entry.file)) else { continue };
+            let Some(file) = entry.and_then(|entry| self.os.fs.file(entry.file)) else { continue };
             let mode = letters(&[(is_readable(file.flags), 'r'), (is_writable(file.flags), 'w')]);
             let name = if let Some(Node::File(ino, _)) = file.node {
                 self.file_name(pid, ino, &file.path)

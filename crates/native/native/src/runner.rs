@@ -22,8 +22,11 @@ use std::sync::{Arc, OnceLock};
 /// The version of everything that a replica and a runner share: the messages and logged events, the layouts of the
 /// mailbox and the memory file, and what the launcher sets up. `tests/golden/` records each version.
 pub const INTERFACE_VERSION: u32 = 6;
-/// The version of the state that a runner passes to another. A runner reads its own version and all earlier ones.
-pub const STATE_VERSION: u32 = 1;
+/// The version of the state that a runner passes to another. A runner reads its own version, and the earlier ones
+/// from [`OLDEST_STATE_VERSION`] on.
+pub const STATE_VERSION: u32 = 2;
+/// Version 1 is that of the release candidates 1 and 2, whose library OS had other fields.
+pub const OLDEST_STATE_VERSION: u32 = 2;
 /// The size limit of that state. It includes the files that the guest has written outside its volumes.
 pub const MAX_STATE_BYTES: u64 = 192 << 20;
 /// The size limit of a runner's file, and of its segments in memory.

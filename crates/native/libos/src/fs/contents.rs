@@ -8,10 +8,11 @@
 
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::vfs::InodeData;
 use crate::fs::volume::file::StoredData;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::{PAGE, SharedObject, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -226,7 +227,7 @@ pub(super) fn page_chunks(offset: u64, len: usize) -> impl Iterator<Item = (u64,
     })
 }
 
-impl Libos {
+impl FileSystem {
     pub(crate) fn contents(&mut self, ino: Ino) -> Result<&mut FileContents, Errno> {
         // This does not mark the inode dirty. Callers mark exactly what they change.
         match &mut self.vfs.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.data {
@@ -296,23 +297,24 @@ impl Libos {
     /// Writes as much as there is space for, and returns the number of bytes. Fails with `ENOSPC` if that is none.
     pub(crate) fn write_file(
         &mut self,
+        context: &mut Context,
         ino: Ino,
         offset: u64,
         from: &[u8],
         backend: &mut dyn Backend,
     ) -> Result<usize, Errno> {
-        self.notify_file(ino, IN_MODIFY);
+        self.notify_file(context, ino, IN_MODIFY);
         let end = offset.checked_add(from.len() as u64).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
         if let Some(mut file) = self.volume_file(ino, backend) {
             return file.write(offset, from);
         }
         let image = self.vfs.image.clone();
-        let space_left = if self.is_memory_short() { 0 } else { self.vfs.free_pages(ino) };
+        let space_left = if context.is_memory_short { 0 } else { self.vfs.free_pages(ino) };
         let contents = self.memory_file(ino)?;
         contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
             if end > contents.size {
-                self.resize_file(ino, end, backend)?;
+                self.resize_file(context, ino, end, backend)?;
             }
             return backend.write_object(object, offset, from).map(|()| from.len()).map_err(|_| Errno::ENOSPC);
         }
@@ -340,8 +342,14 @@ impl Libos {
         Ok(from.len())
     }
 
-    pub(crate) fn resize_file(&mut self, ino: Ino, size: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
-        self.notify_file(ino, IN_MODIFY);
+    pub(crate) fn resize_file(
+        &mut self,
+        context: &mut Context,
+        ino: Ino,
+        size: u64,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        self.notify_file(context, ino, IN_MODIFY);
         if size > MAX_FILE_SIZE {
             return Err(Errno::EFBIG);
         }
@@ -369,11 +377,17 @@ impl Libos {
     /// Zeroes a range without changing the file's size, and frees the pages that it covers.
     ///
     /// Neither the root image nor a shared object can have holes, so their part of the range is overwritten.
-    pub(crate) fn punch_hole(&mut self, ino: Ino, range: Range<u64>, backend: &mut dyn Backend) -> Result<(), Errno> {
+    pub(crate) fn punch_hole(
+        &mut self,
+        context: &mut Context,
+        ino: Ino,
+        range: Range<u64>,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
         if let Some(mut file) = self.volume_file(ino, backend) {
-            return file.punch_hole(range).inspect(|()| self.notify_file(ino, IN_MODIFY));
+            return file.punch_hole(range).inspect(|()| self.notify_file(context, ino, IN_MODIFY));
         }
-        let max_len = self.config.max_memory;
+        let max_len = context.config.max_memory;
         let contents = self.memory_file(ino)?;
         contents.check_seals(contents.size, SEAL_WRITES)?;
         let dense_len =
@@ -392,10 +406,10 @@ impl Libos {
             self.read_file(ino, at, bytes, backend)?;
             if bytes.iter().any(|&byte| byte != 0) {
                 bytes.fill(0);
-                self.write_file(ino, at, bytes, backend)?;
+                self.write_file(context, ino, at, bytes, backend)?;
             }
         }
-        self.notify_file(ino, IN_MODIFY);
+        self.notify_file(context, ino, IN_MODIFY);
         Ok(())
     }
 
@@ -431,7 +445,7 @@ impl Libos {
     }
 
     /// Deletes files that are unlinked, closed and unmapped.
-    pub(crate) fn reap_orphans(&mut self, backend: &mut dyn Backend) {
+    pub(crate) fn reap_orphans(&mut self, context: &mut Context, backend: &mut dyn Backend) {
         if self.vfs.orphans.is_empty() {
             return;
         }
@@ -442,7 +456,7 @@ impl Libos {
             if inode.refs > 0 || inode.nlink > own_links || self.vfs.usage.of(ino).is_mapped() {
                 continue;
             }
-            self.notify_deleted(ino);
+            self.notify_deleted(context, ino);
             self.vfs.linkable.remove(&ino);
             self.vfs.replace_xattrs(ino, BTreeMap::new());
             if let Some(mut file) = self.volume_file(ino, backend) {
@@ -458,16 +472,6 @@ impl Libos {
                 self.objects.remove(&object);
                 backend.drop_object(object);
             }
-        }
-    }
-
-    /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
-    pub(crate) fn release_object(&mut self, object: SharedMemoryId, backend: &mut dyn Backend) {
-        let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
-        if !has_file && !self.object_usage.is_mapped(object) {
-            self.forget_segment_of(object);
-            self.objects.remove(&object);
-            backend.drop_object(object);
         }
     }
 }

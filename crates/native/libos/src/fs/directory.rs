@@ -5,10 +5,12 @@
 //! Source: getdents(2).
 
 use crate::abi::Errno;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::volume::id_of;
 use crate::ids::{Ino, PID_MAX, container_of, first_pid, local_id};
-use crate::kernel::Libos;
 use crate::node::Node;
+use crate::task::Tasks;
 use alloc::format;
 use alloc::vec::Vec;
 use linux_raw_sys::general::DT_DIR;
@@ -33,10 +35,17 @@ impl ListedEntry {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Returns the entries after offset `from`: at least `count` of them, if there are that many.
-    pub(crate) fn list_directory(&self, node: Node, from: u64, count: usize) -> Result<Vec<ListedEntry>, Errno> {
-        let stat = self.stat(node)?;
+    pub(crate) fn list_directory(
+        &self,
+        context: &Context,
+        tasks: &Tasks,
+        node: Node,
+        from: u64,
+        count: usize,
+    ) -> Result<Vec<ListedEntry>, Errno> {
+        let stat = self.stat(context, tasks, node)?;
         // A removed directory has no entries, not even `.`.
         if stat.nlink == 0 {
             return Err(Errno::ENOENT);
@@ -48,11 +57,11 @@ impl Libos {
         let mut listing =
             Vec::from([ListedEntry::directory(1, stat.ino, b"."), ListedEntry::directory(DOT_ENTRIES, parent, b"..")]);
         match node {
-            Node::File(ino, _) => self.list_tree_entries(ino, from, count, &mut listing)?,
+            Node::File(ino, _) => self.list_tree_entries(tasks, ino, from, count, &mut listing)?,
             Node::Proc(at) => {
                 // Offsets derive from numeric names, so they stay stable while descriptors close during a listing.
                 let parse_number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
-                let entries = self.proc_entries(at, from.saturating_sub(DOT_ENTRIES), count);
+                let entries = self.proc_entries(tasks, at, from.saturating_sub(DOT_ENTRIES), count);
                 listing.extend(entries.into_iter().enumerate().map(|(index, (name, kind))| {
                     let next_offset = parse_number(&name).unwrap_or(index as u64) + DOT_ENTRIES + 1;
                     ListedEntry { next_offset, ino: next_offset, kind, name }
@@ -67,6 +76,7 @@ impl Libos {
 
     fn list_tree_entries(
         &self,
+        tasks: &Tasks,
         ino: Ino,
         from: u64,
         count: usize,
@@ -84,9 +94,9 @@ impl Libos {
             });
         }
         if directory.is_proc_root {
-            let container = self.current_container();
+            let container = tasks.current_container();
             let first = from.saturating_sub(FIRST_PID_OFFSET).clamp(1, PID_MAX.into()) as u32;
-            let pids = self.processes.keys_from(first_pid(container) + first - 1);
+            let pids = tasks.processes().keys_from(first_pid(container) + first - 1);
             listing.extend(pids.take_while(|&pid| container_of(pid) == container).take(count + 1).map(local_id).map(
                 |pid| {
                     ListedEntry::directory(FIRST_PID_OFFSET + u64::from(pid), pid.into(), format!("{pid}").as_bytes())

@@ -3,10 +3,12 @@
 //! Source: fcntl(2), "File and directory change notification".
 
 use crate::abi::Errno;
-use crate::fs::sigio::Recipient;
+use crate::context::{Context, Event};
+use crate::fs::FileSystem;
 use crate::ids::{FileId, Ino};
-use crate::kernel::Libos;
 use crate::node::Node;
+use crate::task::Tasks;
+use crate::task::signal::Recipient;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -43,12 +45,18 @@ pub(super) fn from_inotify(mask: u32) -> u32 {
     EVENTS.iter().filter(|(_, events)| mask & events != 0).fold(0, |all, (event, _)| all | event)
 }
 
-impl Libos {
+impl FileSystem {
     /// `F_NOTIFY`: adds to the events that an open directory reports, or removes them all if `mask` has none.
-    pub(crate) fn watch_directory(&mut self, pid: u32, (fd, file): (i32, FileId), mask: u32) -> Result<(), Errno> {
+    pub(crate) fn watch_directory(
+        &mut self,
+        tasks: &Tasks,
+        pid: u32,
+        (fd, file): (i32, FileId),
+        mask: u32,
+    ) -> Result<(), Errno> {
         // Directories outside the tree produce no events. Inode 0 matches no file.
         let node = Node::Open(file);
-        let sender = self.credentials_of(pid)?.uid();
+        let sender = tasks.credentials_of(pid)?.uid();
         let directory = self.ino_of(node).unwrap_or(0);
         if mask & !DN_MULTISHOT == 0 {
             self.files.directory_watches.remove(directory, file);
@@ -64,12 +72,12 @@ impl Libos {
     }
 
     /// Signals the owners that wait for one of the `DN_*` events in `directory`.
-    pub(super) fn notify_directory(&mut self, directory: Ino, events: u32) {
+    pub(super) fn notify_directory(&mut self, context: &mut Context, directory: Ino, events: u32) {
         let watches = self.files.directory_watches.0.range((directory, FileId::MIN)..=(directory, FileId::MAX));
         let matches: Vec<_> =
             watches.filter(|(_, mask)| *mask & events != 0).map(|(&(_, file), &mask)| (file, mask)).collect();
         for (file, mask) in matches {
-            self.send_io_signal(file, POLL_MSG, POLLIN | POLLRDNORM | POLLMSG);
+            context.emit(Event::IoSignal { file, code: POLL_MSG, band: POLLIN | POLLRDNORM | POLLMSG });
             if mask & DN_MULTISHOT == 0 {
                 self.files.directory_watches.remove(directory, file);
             }

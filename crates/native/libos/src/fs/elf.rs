@@ -4,8 +4,9 @@
 
 use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{Backend, Protection};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::{PAGE, page_align_up};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -77,10 +78,15 @@ impl Elf {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Fails with `ENOEXEC` unless the file is an x86-64 program.
-    pub(crate) fn read_elf(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<Elf, Errno> {
-        self.pin_file(ino, backend)?;
+    pub(crate) fn read_elf(
+        &mut self,
+        context: &mut Context,
+        ino: Ino,
+        backend: &mut dyn Backend,
+    ) -> Result<Elf, Errno> {
+        self.pin_file(context, ino, backend)?;
         let mut read = |offset: u64, len: usize| {
             let mut bytes = vec![0; len];
             if self.read_file(ino, offset, &mut bytes, backend)? == len { Ok(bytes) } else { Err(Errno::ENOEXEC) }

@@ -7,21 +7,21 @@
 //! Source: epoll(7), epoll_ctl(2).
 
 use crate::abi::Errno;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
 use crate::ids::{EpollId, FileId};
-use crate::kernel::Libos;
 use crate::table::Table;
 use crate::wait_queue::{Readiness, WaitKey, WaitMode, WaitQueues};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
-use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
-
 use linux_raw_sys::general::{
     EPOLLERR, EPOLLET, EPOLLEXCLUSIVE, EPOLLHUP, EPOLLIN, EPOLLONESHOT, EPOLLOUT, EPOLLWAKEUP,
 };
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
-/// Event bits that select a mode.
+/// Change bits that select a mode.
 const MODE_FLAGS: u32 = EPOLLET | EPOLLONESHOT | EPOLLWAKEUP | EPOLLEXCLUSIVE;
 /// Errors and hang-ups are reported even if not requested.
 pub(crate) const ALWAYS_REPORTED: u32 = EPOLLERR | EPOLLHUP;
@@ -34,8 +34,18 @@ const MAX_WATCHES: usize = 1 << 20;
 /// The descriptor and open file that identify a watch.
 pub(crate) type WatchKey = (u32, FileId);
 /// The index of a watch in its instance, with which an event finds it without a search.
-type WatchId = u32;
-type EpollIds = SmallVec<[EpollId; 4]>;
+pub(crate) type WatchId = u32;
+
+/// The arguments of `EPOLL_CTL_ADD` or `EPOLL_CTL_MOD`.
+#[derive(Clone, Copy)]
+pub(crate) struct WatchRequest {
+    pub(crate) events: u32,
+    pub(crate) data: u64,
+    /// The operation is `EPOLL_CTL_ADD`.
+    pub(crate) is_new: bool,
+}
+
+pub(crate) type EpollIds = SmallVec<[EpollId; 4]>;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Watch {
@@ -64,10 +74,10 @@ struct Epoll {
 
 /// A change of the object behind `key`.
 #[derive(Clone, Copy)]
-struct Event {
-    key: WaitKey,
-    ready: Readiness,
-    is_only_for_exclusive: bool,
+pub(crate) struct Change {
+    pub(crate) key: WaitKey,
+    pub(crate) ready: Readiness,
+    pub(crate) is_only_for_exclusive: bool,
 }
 
 /// All epoll instances, with indices of their watches.
@@ -150,19 +160,11 @@ impl Epoll {
 }
 
 impl Epolls {
-    pub(crate) fn create(&mut self) -> EpollId {
-        self.table.insert(Epoll::default())
-    }
-
-    pub(crate) fn may_have_events(&self, id: EpollId) -> bool {
-        self.table.get(id).is_some_and(|epoll| epoll.ready_list.len() > epoll.removed_count)
-    }
-
     /// Marks the watches of `key` as ready, and appends the affected instances to `notified`.
     ///
     /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
-    fn propagate(&mut self, event: Event, waiters: &WaitQueues, notified: &mut EpollIds) {
-        let Event { key, ready, is_only_for_exclusive } = event;
+    fn propagate(&mut self, event: Change, waiters: &WaitQueues, notified: &mut EpollIds) {
+        let Change { key, ready, is_only_for_exclusive } = event;
         // On Linux, a nested instance signals only `EPOLLIN`.
         let ready = if matches!(key, WaitKey::Epoll(_)) { ready } else { ready.with_norm_flags() };
         let watches = self.by_key.range((key, is_only_for_exclusive, EpollId::MIN, (0, FileId::MIN))..);
@@ -205,11 +207,6 @@ impl Epolls {
         Ok(())
     }
 
-    /// `EPOLL_CTL_DEL`.
-    pub(crate) fn delete(&mut self, id: EpollId, watch_key: WatchKey) -> Result<(), Errno> {
-        self.remove(id, watch_key).map(drop).ok_or(Errno::ENOENT)
-    }
-
     fn remove(&mut self, id: EpollId, watch_key: WatchKey) -> Option<Watch> {
         let epoll = self.table.get_mut(id)?;
         let watch = epoll.remove_watch(watch_key)?;
@@ -245,44 +242,9 @@ impl Epolls {
     }
 }
 
-impl Libos {
-    /// Passes an event to the instances that watch `key`, and on to those that watch them, once per level.
-    pub(super) fn notify_epolls(&mut self, key: WaitKey, ready: Readiness) {
-        self.deliver_to_epolls(Event { key, ready, is_only_for_exclusive: false });
-    }
-
-    /// Offers the events of an instance's exclusive watches to other instances, because no task will take them.
-    pub(crate) fn repeat_exclusive_events(&mut self, id: EpollId) {
-        let Some(epoll) = self.epolls.table.get(id) else { return };
-        let listed = epoll.ready_list.iter().filter_map(|&watch_id| epoll.watches.get(watch_id));
-        let files: Vec<FileId> = listed.filter(|watch| watch.is_exclusive()).map(|watch| watch.file).collect();
-        for file in files {
-            if let (ready, Some(key)) = self.poll_events(file) {
-                self.deliver_to_epolls(Event { key, ready, is_only_for_exclusive: true });
-            }
-        }
-    }
-
-    fn deliver_to_epolls(&mut self, event: Event) {
-        let mut level = EpollIds::new();
-        self.epolls.propagate(event, &self.wait_queues, &mut level);
-        while !level.is_empty() {
-            for id in core::mem::take(&mut level) {
-                let key = WaitKey::Epoll(id);
-                self.wake_for_event(key, Readiness::IN);
-                self.aio.wake_polls(key);
-                if self.epolls.table.get(id).is_some_and(|epoll| !epoll.outer.is_empty()) {
-                    let event = Event { key, ready: Readiness::IN, is_only_for_exclusive: false };
-                    self.epolls.propagate(event, &self.wait_queues, &mut level);
-                }
-            }
-            level.sort_unstable();
-            level.dedup();
-        }
-    }
-
+impl FileSystem {
     /// Returns whether a wait on the instance would return an event.
-    pub(crate) fn has_ready_events(&self, id: EpollId) -> bool {
+    pub(crate) fn has_ready_events(&self, id: EpollId, poll: impl Fn(FileId) -> Readiness) -> bool {
         let mut pending = Vec::from([id]);
         let mut seen = BTreeSet::new();
         while let Some(epoll) = pending.pop().and_then(|id| self.epolls.table.get(id)) {
@@ -291,7 +253,7 @@ impl Libos {
                     if watch.events & Readiness::IN.with_norm_flags().0 != 0 && seen.insert(inner) {
                         pending.push(inner);
                     }
-                } else if self.poll_events(watch.file).0.0 & watch.events & !MODE_FLAGS != 0 {
+                } else if poll(watch.file).0 & watch.events & !MODE_FLAGS != 0 {
                     return true;
                 }
             }
@@ -302,14 +264,15 @@ impl Libos {
     /// `EPOLL_CTL_ADD` if `is_new`, and otherwise `EPOLL_CTL_MOD`.
     pub(crate) fn set_epoll_watch(
         &mut self,
+        context: &mut Context,
         id: EpollId,
         watch_key: WatchKey,
-        events: u32,
-        data: u64,
-        is_new: bool,
+        request: WatchRequest,
+        (ready, wait_key): (Readiness, Option<WaitKey>),
     ) -> Result<(), Errno> {
         let (fd, file) = watch_key;
-        let (ready, wait_key) = self.poll_events(file);
+        let WatchRequest { events, data, is_new } = request;
+
         let inner = if let Some(WaitKey::Epoll(inner)) = wait_key { Some(inner) } else { None };
         if events & EPOLLEXCLUSIVE != 0 && (!is_new || inner.is_some() || events & !ALLOWED_IF_EXCLUSIVE != 0) {
             return Err(Errno::EINVAL);
@@ -341,35 +304,72 @@ impl Libos {
         }
         if ready.0 & events & !MODE_FLAGS != 0 {
             epoll.mark_ready(watch_id);
-            self.notify(WaitKey::Epoll(id), Readiness::IN);
+            context.notify(WaitKey::Epoll(id), Readiness::IN);
         }
         Ok(())
     }
 
-    /// Takes up to `max` ready events.
-    pub(crate) fn take_events(&mut self, id: EpollId, max: usize) -> Vec<(u32, u64)> {
-        let mut remaining = self.epolls.table.get(id).map_or(0, |epoll| epoll.ready_list.len());
-        let mut events = Vec::with_capacity(remaining.min(max));
-        while remaining > 0 && events.len() < max {
-            remaining -= 1;
-            let Some(epoll) = self.epolls.table.get_mut(id) else { break };
-            let Some(watch_id) = epoll.pop_ready() else { continue };
-            let Some(&Watch { file, .. }) = epoll.watches.get(watch_id) else { continue };
-            let ready = self.poll_events(file).0;
-            let Some(epoll) = self.epolls.table.get_mut(id) else { break };
-            let Some(watch) = epoll.watches.get_mut(watch_id) else { continue };
-            watch.is_on_ready_list = false;
-            let revents = ready.0 & watch.events & !MODE_FLAGS;
-            if revents == 0 {
-                continue;
-            }
-            events.push((revents, watch.data));
-            if watch.events & EPOLLONESHOT != 0 {
-                watch.events &= MODE_FLAGS;
-            } else if watch.events & EPOLLET == 0 {
-                epoll.mark_ready(watch_id);
-            }
+    pub(crate) fn create_epoll(&mut self) -> EpollId {
+        self.epolls.table.insert(Epoll::default())
+    }
+
+    pub(crate) fn may_have_events(&self, id: EpollId) -> bool {
+        self.epolls.table.get(id).is_some_and(|epoll| epoll.ready_list.len() > epoll.removed_count)
+    }
+
+    /// `EPOLL_CTL_DEL`.
+    pub(crate) fn delete_epoll_watch(&mut self, id: EpollId, watch_key: WatchKey) -> Result<(), Errno> {
+        self.epolls.remove(id, watch_key).map(drop).ok_or(Errno::ENOENT)
+    }
+
+    /// Puts the watches that a change concerns on their ready lists, and adds their instances to `notified`.
+    #[inline]
+    pub(crate) fn mark_watches(&mut self, context: &Context, change: Change, notified: &mut EpollIds) {
+        self.epolls.propagate(change, &context.wait_queues, notified);
+    }
+
+    /// Returns whether another instance watches this one.
+    pub(crate) fn is_epoll_nested(&self, id: EpollId) -> bool {
+        self.epolls.table.get(id).is_some_and(|epoll| !epoll.outer.is_empty())
+    }
+
+    /// Returns the files on the ready list that are watched with `EPOLLEXCLUSIVE`.
+    pub(crate) fn exclusively_watched(&self, id: EpollId) -> Vec<FileId> {
+        let Some(epoll) = self.epolls.table.get(id) else { return Vec::new() };
+        let listed = epoll.ready_list.iter().filter_map(|&watch_id| epoll.watches.get(watch_id));
+        listed.filter(|watch| watch.is_exclusive()).map(|watch| watch.file).collect()
+    }
+
+    pub(crate) fn ready_list_len(&self, id: EpollId) -> usize {
+        self.epolls.table.get(id).map_or(0, |epoll| epoll.ready_list.len())
+    }
+
+    /// Takes the first entry of the ready list, which must go to [`Self::report_watch`]. Returns `None` if that watch has
+    /// been removed.
+    #[inline]
+    pub(crate) fn pop_ready_watch(&mut self, id: EpollId) -> Option<(WatchId, FileId)> {
+        let epoll = self.epolls.table.get_mut(id)?;
+        let watch_id = epoll.pop_ready()?;
+        Some((watch_id, epoll.watches.get(watch_id)?.file))
+    }
+
+    /// Returns the bits and the data to report for a watch whose file is `ready`. A level-triggered watch returns to the
+    /// ready list.
+    #[inline]
+    pub(crate) fn report_watch(&mut self, id: EpollId, watch_id: WatchId, ready: Readiness) -> Option<(u32, u64)> {
+        let epoll = self.epolls.table.get_mut(id)?;
+        let watch = epoll.watches.get_mut(watch_id)?;
+        watch.is_on_ready_list = false;
+        let events = ready.0 & watch.events & !MODE_FLAGS;
+        if events == 0 {
+            return None;
         }
-        events
+        let data = watch.data;
+        if watch.events & EPOLLONESHOT != 0 {
+            watch.events &= MODE_FLAGS;
+        } else if watch.events & EPOLLET == 0 {
+            epoll.mark_ready(watch_id);
+        }
+        Some((events, data))
     }
 }

@@ -4,7 +4,8 @@
 //! underlying pipe end or socket closes with it.
 
 use crate::abi::Errno;
-use crate::backend::Backend;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::dnotify::DirectoryWatches;
 use crate::fs::lease::Leases;
 use crate::fs::sigio::SignalOwners;
@@ -13,14 +14,15 @@ use crate::ids::{
     EpollId, EventFdId, FileId, Ino, InotifyId, PipeId, ProcessHandle, ProgramHandle, QueueId, SocketId, TerminalEnd,
     TimerId,
 };
-use crate::kernel::Libos;
 use crate::node::Node;
 use crate::table::Table;
+use crate::task::Tasks;
 use crate::task::descriptors::ResolvedFd;
-use crate::wait_queue::{Readiness, WaitKey};
-use alloc::collections::VecDeque;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, IN_OPEN};
+use linux_raw_sys::general::{
+    IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, IN_OPEN, SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_MAX, SEEK_SET,
+};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use linux_raw_sys::general::{
@@ -104,14 +106,14 @@ pub(crate) struct OpenFiles {
     table: Table<OpenFile, FileId>,
     /// Files that the running syscall resolved before it blocked. Each entry holds a reference. A restarted
     /// syscall uses these, because another thread may have closed or reused the descriptors.
-    pub(crate) pinned: Vec<ResolvedFd>,
+    pinned: Vec<ResolvedFd>,
     /// Files that the running syscall has resolved in this attempt. They are pinned only if it blocks.
-    pub(crate) resolved: Vec<ResolvedFd>,
-    pub(crate) signal_owners: SignalOwners,
-    pub(crate) leases: Leases,
+    resolved: Vec<ResolvedFd>,
+    pub(super) signal_owners: SignalOwners,
+    pub(super) leases: Leases,
     pub(super) directory_watches: DirectoryWatches,
-    /// Files that have lost their last reference. The first one is being released.
-    closing: VecDeque<FileId>,
+    /// The permission bits of the sockets on which `fchmod` was called.
+    pub(super) socket_modes: BTreeMap<SocketId, u32>,
 }
 
 const MAX_OPEN_FILES: usize = 1 << 20;
@@ -123,12 +125,6 @@ impl OpenFiles {
 
     pub(crate) fn get_mut(&mut self, file: FileId) -> Option<&mut OpenFile> {
         self.table.get_mut(file)
-    }
-
-    pub(crate) fn add_ref(&mut self, file: FileId) {
-        if let Some(file) = self.table.get_mut(file) {
-            file.refs += 1;
-        }
     }
 
     pub(crate) fn reference_count(&self, file: FileId) -> u32 {
@@ -144,10 +140,12 @@ impl OpenFiles {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Creates an open file with one reference.
     pub(crate) fn open_file(
         &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
         kind: FileKind,
         flags: u32,
         node: Option<Node>,
@@ -160,80 +158,147 @@ impl Libos {
             self.vfs.acquire(node);
         }
         if let (Some(Node::File(ino, _)), 0) = (node, flags & O_PATH) {
-            self.notify_file(ino, IN_OPEN);
+            self.notify_file(context, ino, IN_OPEN);
         }
         if let FileKind::File(ino) = kind {
             self.vfs.usage.add_open_file(ino, is_writable(flags));
         }
-        let owner = self.current_owner();
+        let owner = tasks.current_owner();
         Ok(self.files.table.insert(OpenFile { refs: 1, kind, flags, offset: 0, node, path, owner }))
     }
 
-    /// Drops one reference, and closes the file if it was the last.
-    ///
-    /// Closing a socket closes the files in its unread messages, which may be sockets again. Those wait in a queue, so
-    /// the depth of calls does not depend on the guest.
-    pub(crate) fn close_file(&mut self, file: FileId) {
-        let Some(description) = self.files.table.get_mut(file) else { return };
-        description.refs -= 1;
+    /// Drops one reference. If it was the last, closes the file, and returns the object that the caller must release.
+    pub(crate) fn drop_reference(&mut self, context: &mut Context, tasks: &Tasks, file: FileId) -> Option<FileKind> {
+        let description = self.files.table.get_mut(file)?;
+        description.refs = description.refs.checked_sub(1).expect("an open file has a reference");
         if description.refs > 0 {
-            return;
+            return None;
         }
-        self.files.closing.push_back(file);
-        if self.files.closing.len() == 1 {
-            while let Some(&file) = self.files.closing.front() {
-                self.release_file(file);
-                self.files.closing.pop_front();
-            }
-        }
-    }
-
-    fn release_file(&mut self, file: FileId) {
-        self.drop_file_locks(file);
+        self.drop_file_locks(context, tasks, file);
         self.epolls.remove_file(file);
-        let Some(OpenFile { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
+        let OpenFile { kind, node, flags, .. } = self.files.table.remove(file)?;
         self.files.signal_owners.remove(file);
         match kind {
             FileKind::File(ino) => {
                 self.vfs.usage.remove_open_file(ino, is_writable(flags));
-                self.drop_lease(ino, file);
+                self.drop_lease(context, ino, file);
             }
             FileKind::Directory(Node::File(ino, _)) => self.files.directory_watches.remove(ino, file),
+            FileKind::Socket(id) => _ = self.files.socket_modes.remove(&id),
             _ => {}
         }
-        self.release_object_of(&kind);
         if let (Some(Node::File(ino, _)), 0) = (node, flags & O_PATH) {
-            self.notify_file(ino, if is_writable(flags) { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
+            self.notify_file(context, ino, if is_writable(flags) { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });
         }
         if let Some(node) = node {
             self.vfs.release(node);
         }
+        Some(kind)
     }
 
-    /// Drops the references of a syscall that no longer blocks.
-    pub(crate) fn unpin(&mut self, pinned: Vec<ResolvedFd>, backend: &mut dyn Backend) {
-        if !pinned.is_empty() {
-            for entry in pinned {
-                self.close_file(entry.file);
+    #[inline]
+    pub(crate) fn file(&self, file: FileId) -> Option<&OpenFile> {
+        self.files.table.get(file)
+    }
+
+    #[inline]
+    pub(crate) fn file_mut(&mut self, file: FileId) -> Option<&mut OpenFile> {
+        self.files.table.get_mut(file)
+    }
+
+    pub(crate) fn open_files(&self) -> &OpenFiles {
+        &self.files
+    }
+
+    /// Adds a reference, which [`Event::CloseFile`] drops.
+    pub(crate) fn hold_file(&mut self, file: FileId) {
+        if let Some(file) = self.files.table.get_mut(file) {
+            file.refs += 1;
+        }
+    }
+
+    /// Returns the permission bits that `fstat` reports, and that `bind` gives to the socket's file.
+    pub(crate) fn socket_mode(&self, id: SocketId) -> u32 {
+        self.files.socket_modes.get(&id).copied().unwrap_or(0o777)
+    }
+
+    /// Starts an attempt of a syscall, which has pinned these files if it has blocked before.
+    #[inline]
+    pub(crate) fn begin_attempt(&mut self, pinned: Vec<ResolvedFd>) {
+        self.files.pinned = pinned;
+        self.files.resolved.clear();
+    }
+
+    /// Returns the files that earlier attempts of the running syscall have resolved.
+    #[inline]
+    pub(crate) fn pinned_files(&self) -> &[ResolvedFd] {
+        &self.files.pinned
+    }
+
+    #[inline]
+    pub(crate) fn note_resolved(&mut self, entry: ResolvedFd) {
+        self.files.resolved.push(entry);
+    }
+
+    /// Pins what the running syscall has resolved in this attempt, because it blocks.
+    pub(crate) fn pin_resolved(&mut self) {
+        while let Some(entry) = self.files.resolved.pop() {
+            self.hold_file(entry.file);
+            self.files.pinned.push(entry);
+        }
+    }
+
+    /// Ends an attempt. The caller gets one reference to each file.
+    #[inline]
+    pub(crate) fn take_pinned(&mut self) -> Vec<ResolvedFd> {
+        core::mem::take(&mut self.files.pinned)
+    }
+
+    /// Moves the file offset, and returns it.
+    pub(crate) fn seek(&mut self, file: FileId, offset: i64, whence: u32) -> Result<u64, Errno> {
+        let description = self.files.get(file).ok_or(Errno::EBADF)?;
+        let from =
+            |base: u64| (base as i64).checked_add(offset).and_then(|new| u64::try_from(new).ok()).ok_or(Errno::EINVAL);
+        let new = match (&description.kind, whence) {
+            _ if whence > SEEK_MAX => return Err(Errno::EINVAL),
+            (
+                FileKind::EventFd(_)
+                | FileKind::TimerFd(_)
+                | FileKind::Epoll(_)
+                | FileKind::SignalFd(_)
+                | FileKind::Inotify(_)
+                | FileKind::Device(_),
+                _,
+            ) => 0,
+            (kind, _) if !kind.has_offset() => return Err(Errno::ESPIPE),
+            (_, SEEK_SET) => from(0)?,
+            (_, SEEK_CUR) => from(description.offset)?,
+            (FileKind::Directory(Node::Proc(_)), SEEK_END) => from(0)?,
+            (FileKind::Synthetic(text), SEEK_END) => from(text.len() as u64)?,
+            (&FileKind::File(ino), SEEK_END) => from(self.contents(ino)?.size())?,
+            (&FileKind::File(ino), SEEK_DATA) => self.contents(ino)?.next_data(offset as u64).ok_or(Errno::ENXIO)?,
+            (&FileKind::File(ino), SEEK_HOLE) => {
+                let contents = self.contents(ino)?;
+                if offset as u64 >= contents.size() {
+                    return Err(Errno::ENXIO);
+                }
+                contents.next_hole(offset as u64..contents.size())
             }
-            self.reap_orphans(backend);
-        }
+            _ => return Err(Errno::EINVAL),
+        };
+        self.files.get_mut(file).ok_or(Errno::EBADF)?.offset = new;
+        Ok(new)
     }
 
-    /// Closes all descriptors of a process.
-    pub(crate) fn close_all(&mut self, pid: u32) {
-        let fds = self.processes.get_mut(&pid).map(|process| core::mem::take(&mut process.fds)).unwrap_or_default();
-        self.drop_process_locks(pid);
-        for fd in fds.iter().flatten() {
-            self.close_file(fd.file);
+    /// Releases a pipe end, an epoll instance or an inotify instance.
+    pub(crate) fn release_own_object(&mut self, context: &mut Context, kind: &FileKind) {
+        match *kind {
+            FileKind::PipeReader(pipe) => self.close_pipe(context, pipe, true, false),
+            FileKind::PipeWriter(pipe) => self.close_pipe(context, pipe, false, true),
+            FileKind::PipeReadWrite(pipe) => self.close_pipe(context, pipe, true, true),
+            FileKind::Epoll(epoll) => self.epolls.close(epoll),
+            FileKind::Inotify(id) => self.inotify.close(id),
+            _ => {}
         }
-    }
-
-    /// Wakes the tasks and epoll instances that wait for `key`, and signals the owners of files with `O_ASYNC`.
-    pub(crate) fn notify(&mut self, key: WaitKey, ready: Readiness) {
-        self.wake_for_event(key, ready);
-        self.notify_epolls(key, ready);
-        self.aio.wake_polls(key);
-        self.signal_owners(key, ready);
     }
 }

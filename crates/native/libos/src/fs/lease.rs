@@ -3,9 +3,11 @@
 //! Source: fcntl(2), "Leases".
 
 use crate::abi::Errno;
-use crate::fs::sigio::Recipient;
+use crate::context::{Context, Event};
+use crate::fs::FileSystem;
 use crate::ids::{FileId, Ino};
-use crate::kernel::Libos;
+use crate::task::Tasks;
+use crate::task::signal::Recipient;
 use crate::wait_queue::WaitKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -47,21 +49,23 @@ impl Leases {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// `F_SETLEASE`. Fails with `EAGAIN` if the file is open in a way that conflicts with the lease.
     pub(crate) fn set_lease(
         &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
         pid: u32,
         ino: Ino,
         (fd, file): (i32, FileId),
         kind: LeaseKind,
     ) -> Result<(), Errno> {
-        let who = self.credentials_of(pid)?;
+        let who = tasks.credentials_of(pid)?;
         if who.uid().fs != self.vfs.get(ino)?.uid && !who.has(CAP_LEASE) {
             return Err(Errno::EACCES);
         }
         if kind == LeaseKind::None {
-            return if self.drop_lease(ino, file) { Ok(()) } else { Err(Errno::EAGAIN) };
+            return if self.drop_lease(context, ino, file) { Ok(()) } else { Err(Errno::EAGAIN) };
         }
         let users = self.vfs.usage.of(ino);
         let conflicts = if kind == LeaseKind::Write { users.open_files > 1 } else { users.open_writers > 0 };
@@ -75,40 +79,45 @@ impl Libos {
         let owner = self.files.signal_owners.get_mut(file);
         owner.fd = fd;
         owner.recipient.get_or_insert((Recipient::Process(pid), sender));
-        self.wake_all(WaitKey::Lease(ino));
+        context.wake_all(WaitKey::Lease(ino));
         Ok(())
     }
 
     /// Returns whether the open file held a lease.
-    pub(super) fn drop_lease(&mut self, ino: Ino, file: FileId) -> bool {
+    pub(super) fn drop_lease(&mut self, context: &mut Context, ino: Ino, file: FileId) -> bool {
         let existed = self.files.leases.0.remove(&(ino, file)).is_some();
         if existed {
-            self.wake_all(WaitKey::Lease(ino));
+            context.wake_all(WaitKey::Lease(ino));
         }
         existed
     }
 
     /// Breaks the leases that conflict with opening a file. Returns until when the caller must wait for their holders.
-    pub(crate) fn break_leases(&mut self, ino: Ino, writes: bool) -> Option<VirtTime> {
+    pub(crate) fn break_leases(&mut self, context: &mut Context, ino: Ino, writes: bool) -> Option<VirtTime> {
         let allowed = if writes { LeaseKind::None } else { LeaseKind::Read };
         let mut latest = None;
         for (file, mut lease) in self.files.leases.of(ino).into_iter().filter(|(_, lease)| lease.kind > allowed) {
             match lease.breaking {
-                Some((required, deadline)) if required <= allowed && deadline <= self.now => {
+                Some((required, deadline)) if required <= allowed && deadline <= context.now => {
                     lease = Lease { kind: required, breaking: None }
                 }
                 Some((required, _)) if required <= allowed => {}
                 _ => {
-                    lease.breaking = Some((allowed, VirtTime(self.now.0.saturating_add(BREAK_TIME_NS))));
-                    self.send_io_signal(file, POLL_MSG, POLLIN | POLLRDNORM | POLLMSG);
+                    lease.breaking = Some((allowed, VirtTime(context.now.0.saturating_add(BREAK_TIME_NS))));
+                    context.emit(Event::IoSignal { file, code: POLL_MSG, band: POLLIN | POLLRDNORM | POLLMSG });
                 }
             }
             latest = latest.max(lease.breaking.map(|breaking| breaking.1));
             self.files.leases.0.insert((ino, file), lease);
             if lease.kind == LeaseKind::None {
-                self.drop_lease(ino, file);
+                self.drop_lease(context, ino, file);
             }
         }
         latest
+    }
+
+    /// Returns what `F_GETLEASE` reports.
+    pub(crate) fn lease_of(&self, ino: Ino, file: FileId) -> LeaseKind {
+        self.files.leases.get(ino, file)
     }
 }

@@ -10,9 +10,11 @@
 
 use crate::abi::Errno;
 use crate::backend::TaskId;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::ids::{FileId, visible_id};
-use crate::kernel::Libos;
 use crate::node::Node;
+use crate::task::Tasks;
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -159,31 +161,38 @@ impl Locks {
     }
 }
 
-impl Libos {
-    pub(crate) fn lock_target(&self, file: FileId) -> Result<LockTarget, Errno> {
-        self.stat(Node::Open(file)).map(|stat| (stat.dev, stat.ino))
+impl FileSystem {
+    pub(crate) fn lock_target(&self, context: &Context, tasks: &Tasks, file: FileId) -> Result<LockTarget, Errno> {
+        self.stat(context, tasks, Node::Open(file)).map(|stat| (stat.dev, stat.ino))
     }
 
     /// Replaces the owner's locks in a range, or only unlocks the range. The caller must have checked for conflicts.
-    pub(crate) fn set_lock(&mut self, target: LockTarget, requested: &Lock, acquires: bool) -> Result<(), Errno> {
+    pub(crate) fn set_lock(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        target: LockTarget,
+        requested: &Lock,
+        acquires: bool,
+    ) -> Result<(), Errno> {
         let had_locks = self.locks.set(target, requested, acquires)?;
         if had_locks && !(acquires && requested.is_write) {
-            self.wake_lock_queues(target, requested);
+            self.wake_lock_queues(context, target, requested);
         }
         if acquires && !had_locks {
             // The other threads of this owner must move to its own queue.
-            self.drop_ended_lock_waits(requested.owner);
+            self.drop_ended_lock_waits(tasks, requested.owner);
             let waits = self.locks.waits.get(&requested.owner).into_iter().flat_map(BTreeMap::values);
             for queue in waits.filter(|wait| wait.target == target).map(|wait| wait.queue).collect::<Vec<_>>() {
-                self.wake_all(WaitKey::Lock(queue));
+                context.wake_all(WaitKey::Lock(queue));
             }
         }
         Ok(())
     }
 
     /// Wakes the tasks that may have waited for a lock that has been released, or turned into a read lock.
-    fn wake_lock_queues(&mut self, target: LockTarget, released: &Lock) {
-        self.drop_empty_lock_queues(target);
+    fn wake_lock_queues(&mut self, context: &mut Context, target: LockTarget, released: &Lock) {
+        self.drop_empty_lock_queues(context, target);
         let is_affected = |queue: &&Queue| {
             let Request { is_flock, ref range, .. } = queue.request;
             is_flock == released.owner.is_flock()
@@ -193,26 +202,26 @@ impl Libos {
         let queues = self.locks.queues.get(&target).into_iter().flatten().filter(is_affected);
         for (id, is_write) in queues.map(|queue| (queue.id, queue.request.is_write)).collect::<Vec<_>>() {
             if is_write {
-                self.wake_one(WaitKey::Lock(id), WaitMode::Consumer);
+                context.wake_one(WaitKey::Lock(id), WaitMode::Consumer);
             } else {
-                self.wake_all(WaitKey::Lock(id));
+                context.wake_all(WaitKey::Lock(id));
             }
         }
     }
 
-    fn drop_empty_lock_queues(&mut self, target: LockTarget) {
+    fn drop_empty_lock_queues(&mut self, context: &Context, target: LockTarget) {
         let Some(queues) = self.locks.queues.get_mut(&target) else { return };
-        queues.retain(|queue| self.wait_queues.has_waiter(WaitKey::Lock(queue.id)));
+        queues.retain(|queue| context.wait_queues.has_waiter(WaitKey::Lock(queue.id)));
         if queues.is_empty() {
             self.locks.queues.remove(&target);
         }
     }
 
-    fn drop_ended_lock_waits(&mut self, owner: LockOwner) {
+    fn drop_ended_lock_waits(&mut self, tasks: &Tasks, owner: LockOwner) {
         let Some(waits) = self.locks.waits.get_mut(&owner) else { return };
         waits.retain(|id, wait| {
             let key = WaitKey::Lock(wait.queue);
-            self.tasks.get(id).is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == key))
+            tasks.task(*id).is_some_and(|task| task.wait_entries.iter().any(|entry| entry.0 == key))
         });
         if waits.is_empty() {
             self.locks.waits.remove(&owner);
@@ -222,10 +231,10 @@ impl Libos {
     /// Returns the text of `/proc/locks`. It omits waiters, and the locks of other containers.
     ///
     /// A lock of `flock` appears under the first process that has its open file.
-    pub(crate) fn list_locks(&mut self) -> String {
-        let reader = self.current.map_or(0, |id| self.process_of(id.0));
+    pub(crate) fn list_locks(&mut self, tasks: &Tasks) -> String {
+        let reader = tasks.current_task().map_or(0, |id| tasks.process_of(id.0));
         let mut holders = BTreeMap::new();
-        for process in self.processes.values() {
+        for process in tasks.processes().values() {
             for fd in process.fds.iter().flatten() {
                 holders.entry(fd.file).or_insert(process.id);
             }
@@ -253,45 +262,45 @@ impl Libos {
     }
 
     /// Releases all locks of one owner on a file.
-    pub(crate) fn unlock(&mut self, target: LockTarget, owner: LockOwner) {
+    pub(crate) fn unlock(&mut self, context: &mut Context, tasks: &Tasks, target: LockTarget, owner: LockOwner) {
         // Removing whole locks cannot exceed the limit.
-        let _ = self.set_lock(target, &Lock { owner, is_write: false, range: 0..END_OF_FILE }, false);
+        let _ = self.set_lock(context, tasks, target, &Lock { owner, is_write: false, range: 0..END_OF_FILE }, false);
     }
 
-    fn drop_locks(&mut self, file: FileId, owners: &[LockOwner]) {
+    fn drop_locks(&mut self, context: &mut Context, tasks: &Tasks, file: FileId, owners: &[LockOwner]) {
         if self.locks.count > 0
-            && let Ok(target) = self.lock_target(file)
+            && let Ok(target) = self.lock_target(context, tasks, file)
         {
             for &owner in owners.iter() {
-                self.unlock(target, owner);
+                self.unlock(context, tasks, target, owner);
             }
         }
     }
 
     /// Releases the locks owned by an open file.
-    pub(super) fn drop_file_locks(&mut self, file: FileId) {
+    pub(super) fn drop_file_locks(&mut self, context: &mut Context, tasks: &Tasks, file: FileId) {
         self.locks.waits.remove(&LockOwner::OpenFile(file));
         self.locks.waits.remove(&LockOwner::Flock(file));
-        self.drop_locks(file, &[LockOwner::OpenFile(file), LockOwner::Flock(file)]);
+        self.drop_locks(context, tasks, file, &[LockOwner::OpenFile(file), LockOwner::Flock(file)]);
     }
 
     /// Releases a process's record locks on a file, when it closes any descriptor of that file.
-    pub(crate) fn drop_record_locks(&mut self, pid: u32, file: FileId) {
-        self.drop_locks(file, &[LockOwner::Process(pid)]);
+    pub(crate) fn drop_record_locks(&mut self, context: &mut Context, tasks: &Tasks, pid: u32, file: FileId) {
+        self.drop_locks(context, tasks, file, &[LockOwner::Process(pid)]);
     }
 
-    pub(crate) fn drop_process_locks(&mut self, pid: u32) {
+    pub(crate) fn drop_process_locks(&mut self, context: &mut Context, tasks: &Tasks, pid: u32) {
         let owner = LockOwner::Process(pid);
         self.locks.waits.remove(&owner);
         let held = self.locks.by_process.range((pid, (0, 0))..=(pid, (u64::MAX, u64::MAX)));
         let targets: Vec<LockTarget> = held.map(|&(_, target)| target).collect();
         for target in targets {
-            self.unlock(target, owner);
+            self.unlock(context, tasks, target, owner);
         }
     }
 
     /// Returns whether processes would wait in a cycle if `owner` waited for `holder`.
-    fn would_deadlock(&mut self, owner: LockOwner, holder: LockOwner) -> bool {
+    fn would_deadlock(&mut self, tasks: &Tasks, owner: LockOwner, holder: LockOwner) -> bool {
         let mut next = Some(holder);
         let mut seen = BTreeSet::new();
         while let (LockOwner::Process(_), Some(holder @ LockOwner::Process(_))) = (owner, next)
@@ -300,7 +309,7 @@ impl Libos {
             if holder == owner {
                 return true;
             }
-            self.drop_ended_lock_waits(holder);
+            self.drop_ended_lock_waits(tasks, holder);
             let mut waits = self.locks.waits.get(&holder).into_iter().flat_map(BTreeMap::values);
             next = waits.find_map(|wait| self.locks.conflict(wait.target, &wait.requested)).map(|lock| lock.owner);
         }
@@ -310,20 +319,27 @@ impl Libos {
     /// Records that a task is about to wait for `holder`, and returns its queue. Fails with `EDEADLK`.
     pub(crate) fn begin_lock_wait(
         &mut self,
+        context: &Context,
+        tasks: &Tasks,
         id: TaskId,
         target: LockTarget,
         requested: &Lock,
         holder: LockOwner,
     ) -> Result<WaitKey, Errno> {
-        if self.would_deadlock(requested.owner, holder) {
+        if self.would_deadlock(tasks, requested.owner, holder) {
             return Err(Errno::EDEADLK);
         }
-        self.drop_empty_lock_queues(target);
-        self.drop_ended_lock_waits(requested.owner);
+        self.drop_empty_lock_queues(context, target);
+        self.drop_ended_lock_waits(tasks, requested.owner);
         let queue = self.locks.queue_for(target, requested);
         let wait = Wait { target, requested: requested.clone(), queue };
         self.locks.waits.entry(requested.owner).or_default().insert(id, wait);
         Ok(WaitKey::Lock(queue))
+    }
+
+    /// Returns the first lock of another owner that prevents `requested`.
+    pub(crate) fn conflicting_lock(&self, target: LockTarget, requested: &Lock) -> Option<&Lock> {
+        self.locks.conflict(target, requested)
     }
 }
 

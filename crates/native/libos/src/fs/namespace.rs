@@ -12,11 +12,12 @@ use crate::fs::image::{self, RootImageError};
 use crate::fs::mount::{FileSystemType, Mount, PENDING_MOUNT, Tmpfs};
 use crate::fs::path::MAX_SYMLINKS;
 use crate::fs::permission::MODE_BITS;
+use crate::fs::populate::SystemEntry;
 use crate::fs::stat::PROC_MINOR;
 use crate::fs::vfs::{FIRST_MINOR, Inode, InodeData, NAME_MAX, S_IFDIR, S_IFREG, Vfs};
 use crate::fs::volume::ino_of;
 use crate::ids::Ino;
-use crate::node::{MountId, Node, SystemFile};
+use crate::node::{MountId, Node};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,7 @@ impl Vfs {
         &mut self,
         config: &LibosConfig,
         container: &ContainerConfig,
-        system_files: &[(String, SystemFile)],
+        system_files: &[SystemEntry<'_>],
     ) -> Result<(), RootImageError> {
         let index = self.mounts.namespaces.len();
         let now = config.epoch_ns;

@@ -4,8 +4,9 @@
 
 use crate::abi::Errno;
 use crate::config::{ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
-use crate::kernel::Libos;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use pollux_types::Output;
@@ -14,7 +15,7 @@ pub(crate) const PATH: &str = "/dev/virtio-ports/org.pollux.orbit.0";
 /// The limit of one write, as in Linux's driver.
 pub(crate) const MAX_WRITE_BYTES: u64 = 32 << 10;
 
-impl Libos {
+impl FileSystem {
     /// Fails with `EBUSY` if the port is open already.
     pub(crate) fn open_orbit_port(&mut self) -> Result<FileKind, Errno> {
         if self.files.iter().any(|(_, file)| file.kind == FileKind::OrbitPort) {
@@ -25,9 +26,9 @@ impl Libos {
     }
 
     /// Drops what does not fit. A program that follows the protocol never requests that much.
-    pub(crate) fn push_orbit_input(&mut self, bytes: &[u8]) {
+    pub(crate) fn push_orbit_input(&mut self, context: &mut Context, bytes: &[u8]) {
         self.orbit_input.extend(bytes.iter().take(ORBIT_INPUT_BYTES - self.orbit_input.len()));
-        self.notify(WaitKey::OrbitPort, Readiness::IN);
+        context.notify(WaitKey::OrbitPort, Readiness::IN);
     }
 
     /// Returns `None` if there is no data.
@@ -36,8 +37,12 @@ impl Libos {
         (len > 0).then(|| self.orbit_input.drain(..max.min(len)).collect())
     }
 
-    pub(crate) fn write_orbit_port(&mut self, bytes: &[u8]) -> usize {
-        self.outputs.push_back(Output::Console { console: ORBIT_CONSOLE, bytes: bytes.into() });
+    pub(crate) fn write_orbit_port(&mut self, context: &mut Context, bytes: &[u8]) -> usize {
+        context.outputs.push_back(Output::Console { console: ORBIT_CONSOLE, bytes: bytes.into() });
         bytes.len()
+    }
+
+    pub(crate) fn has_orbit_input(&self) -> bool {
+        !self.orbit_input.is_empty()
     }
 }

@@ -5,11 +5,13 @@
 //! Source: path_resolution(7), openat2(2).
 
 use crate::abi::{Errno, abi_flags};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
 use crate::fs::vfs::{InodeData, NAME_MAX};
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::node::{self, Node, ProcNode};
+use crate::task::Tasks;
 use alloc::vec::Vec;
 use linux_raw_sys::general::X_OK;
 
@@ -76,18 +78,18 @@ impl PathLookup {
     }
 }
 
-impl Libos {
-    fn root_of(&self, pid: u32) -> Result<Node, Errno> {
-        Ok(self.processes.get(&pid).ok_or(Errno::ESRCH)?.root)
+impl FileSystem {
+    fn root_of(&self, tasks: &Tasks, pid: u32) -> Result<Node, Errno> {
+        Ok(tasks.process(pid).ok_or(Errno::ESRCH)?.root)
     }
 
-    fn lookup_entry(&self, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
+    fn lookup_entry(&self, tasks: &Tasks, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
         match directory {
             Node::File(ino, mount) => {
                 let dir = self.vfs.directory(ino)?;
-                self.check_permission(pid, ino, X_OK)?;
+                self.check_permission(tasks, pid, ino, X_OK)?;
                 if name == b".." {
-                    return Ok(Some(if directory == self.root_of(pid)? {
+                    return Ok(Some(if directory == self.root_of(tasks, pid)? {
                         directory
                     } else {
                         self.vfs.parent_of(directory)?
@@ -95,42 +97,52 @@ impl Libos {
                 }
                 let entry = dir.lookup(name, mount, &self.vfs.mounts)?;
                 if entry.is_none() && dir.is_proc_root {
-                    return Ok(self.proc_process_named(pid, name).map(Node::Proc));
+                    return Ok(self.proc_process_named(tasks, pid, name).map(Node::Proc));
                 }
                 Ok(entry)
             }
-            Node::Proc(at) => self.proc_lookup(at, name),
+            Node::Proc(at) => self.proc_lookup(tasks, at, name),
             Node::Open(_) => Err(Errno::ENOTDIR),
         }
     }
 
     /// Returns the target if `node` is a symbolic link.
-    pub(crate) fn link_target(&self, node: Node) -> Option<Vec<u8>> {
+    pub(crate) fn link_target(&self, tasks: &Tasks, node: Node) -> Option<Vec<u8>> {
         match node {
             Node::File(ino, _) => match &self.vfs.get(ino).ok()?.data {
                 InodeData::Symlink(target) => Some(target.to_vec()),
                 _ => None,
             },
-            Node::Proc(at) => self.proc_link_target(at),
+            Node::Proc(at) => self.proc_link_target(tasks, at),
             Node::Open(_) => None,
         }
     }
 
     /// Resolves a `/proc/PID/fd/N` link to its open file, and a link in `/proc/PID/ns` to its namespace.
-    fn resolve_magic_link(&self, node: Node) -> Option<Node> {
+    fn resolve_magic_link(&self, tasks: &Tasks, node: Node) -> Option<Node> {
         if let Node::Proc(ProcNode::NamespaceLink(pid, index)) = node {
             return Some(Node::Proc(ProcNode::Namespace(pid, index)));
         }
         let Node::Proc(ProcNode::Fd(pid, fd)) = node else { return None };
-        let fd = self.processes.get(&pid)?.fds.get(fd as usize)?.as_ref()?;
+        let fd = tasks.process(pid)?.fds.get(fd as usize)?.as_ref()?;
         match self.files.get(fd.file)?.kind {
             FileKind::Directory(directory) => Some(directory),
             _ => Some(Node::Open(fd.file)),
         }
     }
 
-    pub(crate) fn walk(&self, pid: u32, start: Node, path: &[u8], follow: bool) -> Result<PathLookup, Errno> {
+    pub(crate) fn walk(
+        &self,
+        context: &Context,
+        tasks: &Tasks,
+        pid: u32,
+        start: Node,
+        path: &[u8],
+        follow: bool,
+    ) -> Result<PathLookup, Errno> {
         self.walk_with(
+            context,
+            tasks,
             pid,
             start,
             path,
@@ -141,6 +153,8 @@ impl Libos {
 
     pub(crate) fn walk_with(
         &self,
+        context: &Context,
+        tasks: &Tasks,
         pid: u32,
         start: Node,
         path: &[u8],
@@ -148,7 +162,7 @@ impl Libos {
         resolve: Resolve,
     ) -> Result<PathLookup, Errno> {
         let is_scoped = resolve.intersects(Resolve::SCOPED);
-        let root = if is_scoped { start } else { self.root_of(pid)? };
+        let root = if is_scoped { start } else { self.root_of(tasks, pid)? };
         let first_node = |path: &[u8], directory| match path.first() {
             None => Err(Errno::ENOENT),
             Some(b'/') if resolve.contains(Resolve::RESOLVE_BENEATH) => Err(Errno::EXDEV),
@@ -169,10 +183,10 @@ impl Libos {
             let is_last = tail.iter().all(|&byte| byte == b'/');
             let found = match part {
                 b".." if directory == root && resolve.contains(Resolve::RESOLVE_BENEATH) => return Err(Errno::EXDEV),
-                b".." if directory != root => self.lookup_entry(pid, directory, part)?,
+                b".." if directory != root => self.lookup_entry(tasks, pid, directory, part)?,
                 // These too need a directory that may be searched.
-                b"." | b".." => self.lookup_entry(pid, directory, b"..").map(|_| Some(directory))?,
-                _ => self.lookup_entry(pid, directory, part)?,
+                b"." | b".." => self.lookup_entry(tasks, pid, directory, b"..").map(|_| Some(directory))?,
+                _ => self.lookup_entry(tasks, pid, directory, part)?,
             };
             if part.len() > NAME_MAX {
                 return Err(Errno::ENAMETOOLONG);
@@ -190,11 +204,11 @@ impl Libos {
             let Some(found) = found else { return if is_last { Ok(lookup) } else { Err(Errno::ENOENT) } };
             current = found;
             if !is_last || follow.applies(!tail.is_empty()) {
-                if let Some(open) = self.resolve_magic_link(found) {
-                    self.check_link(found, resolve)?;
+                if let Some(open) = self.resolve_magic_link(tasks, found) {
+                    self.check_link(tasks, found, resolve)?;
                     current = open;
-                } else if let Some(target) = self.link_target(found) {
-                    self.check_link(found, resolve)?;
+                } else if let Some(target) = self.link_target(tasks, found) {
+                    self.check_link(tasks, found, resolve)?;
                     links += 1;
                     if links > MAX_SYMLINKS {
                         return Err(Errno::ELOOP);
@@ -205,7 +219,9 @@ impl Libos {
                     at = 0;
                 }
             }
-            if resolve.contains(Resolve::RESOLVE_NO_XDEV) && self.file_system(directory) != self.file_system(current) {
+            if resolve.contains(Resolve::RESOLVE_NO_XDEV)
+                && self.file_system(context, tasks, directory) != self.file_system(context, tasks, current)
+            {
                 return Err(Errno::EXDEV);
             }
         }
@@ -213,14 +229,14 @@ impl Libos {
     }
 
     /// Checks that the restrictions allow following a link.
-    fn check_link(&self, link: Node, resolve: Resolve) -> Result<(), Errno> {
+    fn check_link(&self, tasks: &Tasks, link: Node, resolve: Resolve) -> Result<(), Errno> {
         if resolve.is_empty() {
             return Ok(());
         }
         // All links below `/proc/PID` are magic links. `/proc/self` is not, and its target is a relative path.
         let is_magic = matches!(link, Node::Proc(_))
-            && (self.resolve_magic_link(link).is_some()
-                || self.link_target(link).is_some_and(|target| target.starts_with(b"/")));
+            && (self.resolve_magic_link(tasks, link).is_some()
+                || self.link_target(tasks, link).is_some_and(|target| target.starts_with(b"/")));
         if resolve.contains(Resolve::RESOLVE_NO_SYMLINKS)
             || is_magic && resolve.contains(Resolve::RESOLVE_NO_MAGICLINKS)
         {

@@ -4,9 +4,10 @@
 
 use crate::abi::{Errno, Stat};
 use crate::credentials::Credentials;
+use crate::fs::FileSystem;
 use crate::fs::vfs::{Inode, S_IFDIR, S_IFMT};
 use crate::ids::Ino;
-use crate::kernel::Libos;
+use crate::task::Tasks;
 use linux_raw_sys::general::{
     CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID, R_OK, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP,
     S_IXOTH, S_IXUSR, W_OK, X_OK,
@@ -109,20 +110,14 @@ impl Permissions {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Checks a process's access (`R_OK`, `W_OK`, `X_OK`) to a file.
-    pub(crate) fn check_permission(&self, pid: u32, ino: Ino, access: u32) -> Result<(), Errno> {
-        self.permissions(ino)?.check(self.credentials_of(pid)?, access)
+    pub(crate) fn check_permission(&self, tasks: &Tasks, pid: u32, ino: Ino, access: u32) -> Result<(), Errno> {
+        self.permissions(ino)?.check(tasks.credentials_of(pid)?, access)
     }
 
     pub(crate) fn permissions(&self, ino: Ino) -> Result<Permissions, Errno> {
         Ok(self.vfs.get(ino)?.into())
-    }
-
-    /// Returns the user and group that own what the running task creates.
-    pub(crate) fn current_owner(&self) -> (u32, u32) {
-        let task = self.current.and_then(|id| self.tasks.get(&id));
-        task.map_or((0, 0), |task| (task.credentials.uid().fs, task.credentials.gid().fs))
     }
 }
 

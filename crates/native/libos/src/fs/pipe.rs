@@ -6,10 +6,12 @@
 //! Source: pipe(7), fifo(7), pipe(2) for packet mode.
 
 use crate::abi::Errno;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::file::{FileKind, O_ACCMODE, O_NONBLOCK, O_RDONLY, O_WRONLY};
 use crate::fs::vfs::InodeData;
 use crate::ids::{Ino, PipeId};
-use crate::kernel::Libos;
+use crate::task::Tasks;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -107,12 +109,12 @@ impl Pipe {
     }
 }
 
-impl Libos {
-    pub(crate) fn new_pipe(&mut self) -> Result<PipeId, Errno> {
+impl FileSystem {
+    pub(crate) fn new_pipe(&mut self, tasks: &Tasks) -> Result<PipeId, Errno> {
         if self.pipes.len() >= MAX_PIPES {
             return Err(Errno::ENFILE);
         }
-        let owner = self.current_owner();
+        let owner = tasks.current_owner();
         Ok(self.pipes.insert(Pipe {
             owner,
             bytes: VecDeque::new(),
@@ -128,14 +130,14 @@ impl Libos {
     }
 
     /// Adds a reader, a writer or both, as the access mode in `flags` says.
-    pub(crate) fn open_pipe(&mut self, id: PipeId, flags: u32) -> Result<FileKind, Errno> {
+    pub(crate) fn open_pipe(&mut self, context: &mut Context, id: PipeId, flags: u32) -> Result<FileKind, Errno> {
         let reads = flags & O_ACCMODE != O_WRONLY;
         let writes = flags & O_ACCMODE != O_RDONLY;
         let pipe = self.pipes.get_mut(id).ok_or(Errno::ENXIO)?;
         pipe.readers += u32::from(reads);
         pipe.writers += u32::from(writes);
         pipe.open_counts = [pipe.open_counts[0] + u64::from(reads), pipe.open_counts[1] + u64::from(writes)];
-        self.wake_all(WaitKey::Pipe(id));
+        context.wake_all(WaitKey::Pipe(id));
         Ok(match (reads, writes) {
             (true, true) => FileKind::PipeReadWrite(id),
             (true, false) => FileKind::PipeReader(id),
@@ -144,7 +146,14 @@ impl Libos {
     }
 
     /// Opens the FIFO `ino`, whose pipe is `existing` if it is already open.
-    pub(crate) fn open_fifo(&mut self, ino: Ino, existing: Option<PipeId>, flags: u32) -> Result<FileKind, Errno> {
+    pub(crate) fn open_fifo(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        ino: Ino,
+        existing: Option<PipeId>,
+        flags: u32,
+    ) -> Result<FileKind, Errno> {
         let readers = existing.and_then(|id| self.pipes.get(id)).map_or(0, |pipe| pipe.readers);
         if flags & O_ACCMODE == O_ACCMODE {
             return Err(Errno::EINVAL);
@@ -152,10 +161,10 @@ impl Libos {
         if flags & (O_ACCMODE | O_NONBLOCK) == O_WRONLY | O_NONBLOCK && readers == 0 {
             return Err(Errno::ENXIO);
         }
-        let id = existing.map_or_else(|| self.new_pipe(), Ok)?;
+        let id = existing.map_or_else(|| self.new_pipe(tasks), Ok)?;
         self.vfs.get_mut(ino)?.data = InodeData::Pipe(Some(id));
         self.pipes.get_mut(id).ok_or(Errno::ENXIO)?.ino = Some(ino);
-        self.open_pipe(id, flags)
+        self.open_pipe(context, id, flags)
     }
 
     /// `F_GETPIPE_SZ`.
@@ -164,7 +173,7 @@ impl Libos {
     }
 
     /// `F_SETPIPE_SZ`. Returns the new capacity.
-    pub(crate) fn resize_pipe(&mut self, id: PipeId, requested: u32) -> Result<usize, Errno> {
+    pub(crate) fn resize_pipe(&mut self, context: &mut Context, id: PipeId, requested: u32) -> Result<usize, Errno> {
         let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
         let capacity =
             requested.checked_next_power_of_two().map(|capacity| PAGE.max(capacity as usize)).ok_or(Errno::EINVAL)?;
@@ -175,7 +184,7 @@ impl Libos {
             return Err(Errno::EBUSY);
         }
         pipe.capacity = capacity;
-        self.notify(WaitKey::Pipe(id), Readiness::OUT);
+        context.notify(WaitKey::Pipe(id), Readiness::OUT);
         Ok(capacity)
     }
 
@@ -184,45 +193,42 @@ impl Libos {
         self.pipes.get(id).map(|pipe| copy_front(&pipe.bytes, max)).unwrap_or_default()
     }
 
-    pub(crate) fn read_pipe(&mut self, id: PipeId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+    pub(crate) fn take_from_pipe(
+        &mut self,
+        context: &mut Context,
+        id: PipeId,
+        max: usize,
+    ) -> Result<Option<Vec<u8>>, Errno> {
         let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
         if pipe.bytes.is_empty() {
             return Ok((pipe.writers == 0 || max == 0).then(Vec::new));
         }
         let was_full = pipe.is_full();
         let taken = pipe.take(max);
-        let exec_session = pipe.exec_session;
         if was_full {
-            self.notify(WaitKey::Pipe(id), Readiness::OUT);
-        }
-        if let Some((session, true)) = exec_session {
-            self.forward_stdin(session);
+            context.notify(WaitKey::Pipe(id), Readiness::OUT);
         }
         Ok(Some(taken))
     }
 
-    /// Returns the number of bytes written.
-    pub(crate) fn write_pipe(&mut self, id: PipeId, bytes: &[u8]) -> Result<usize, Errno> {
-        self.write_pipe_as(id, bytes, false)
-    }
-
-    pub(crate) fn write_pipe_as(&mut self, id: PipeId, bytes: &[u8], is_packet: bool) -> Result<usize, Errno> {
-        let pipe = self.pipes.get(id).ok_or(Errno::EBADF)?;
+    pub(crate) fn put_into_pipe(
+        &mut self,
+        context: &mut Context,
+        id: PipeId,
+        bytes: &[u8],
+        is_packet: bool,
+    ) -> Result<usize, Errno> {
+        let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
         if pipe.readers == 0 {
             return Err(Errno::EPIPE);
         }
         // A pipe whose reader keeps up still works, and a writer still waits for a full one.
-        if self.is_memory_short() && pipe.bytes.len() >= PAGE && !pipe.is_full() && pipe.exec_session.is_none() {
+        if context.is_memory_short && pipe.bytes.len() >= PAGE && !pipe.is_full() && pipe.exec_session.is_none() {
             return Err(Errno::ENOMEM);
         }
-        let mut done = 0;
-        let exec_session = pipe.exec_session;
-        while let Some(len @ 1..) = self.pipes.get_mut(id).map(|pipe| pipe.put(&bytes[done..], is_packet)) {
-            done += len;
-            self.notify(WaitKey::Pipe(id), Readiness::IN);
-            // The exec agent reads at once. A writer that waited for the space that this frees would never wake.
-            let Some((session, false)) = exec_session else { break };
-            self.forward_output(session);
+        let done = pipe.put(bytes, is_packet);
+        if done > 0 {
+            context.notify(WaitKey::Pipe(id), Readiness::IN);
         }
         Ok(done)
     }
@@ -241,7 +247,7 @@ impl Libos {
         }
     }
 
-    pub(crate) fn close_pipe(&mut self, id: PipeId, reads: bool, writes: bool) {
+    pub(crate) fn close_pipe(&mut self, context: &mut Context, id: PipeId, reads: bool, writes: bool) {
         let Some(pipe) = self.pipes.get_mut(id) else { return };
         pipe.readers -= u32::from(reads);
         pipe.writers -= u32::from(writes);
@@ -251,11 +257,25 @@ impl Libos {
                 self.vfs.detach_pipe(ino);
             }
         }
-        self.notify(WaitKey::Pipe(id), Readiness::ALL);
+        context.notify(WaitKey::Pipe(id), Readiness::ALL);
     }
 
     /// Returns the number of buffered bytes.
     pub(crate) fn pipe_len(&self, id: PipeId) -> usize {
         self.pipes.get(id).map_or(0, |pipe| pipe.bytes.len())
+    }
+
+    pub(crate) fn pipe(&self, id: PipeId) -> Option<&Pipe> {
+        self.pipes.get(id)
+    }
+
+    /// Creates a pipe with both ends open, of which an exec session has one.
+    pub(crate) fn new_session_pipe(&mut self, tasks: &Tasks, session: u64, is_input: bool) -> Result<PipeId, Errno> {
+        let id = self.new_pipe(tasks)?;
+        let pipe = self.pipes.get_mut(id).expect("the pipe has just been created");
+        pipe.readers = 1;
+        pipe.writers = 1;
+        pipe.exec_session = Some((session, is_input));
+        Ok(id)
     }
 }

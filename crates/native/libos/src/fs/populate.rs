@@ -4,14 +4,13 @@
 //! Hardware descriptions are identical on every replica.
 
 use crate::LibosConfig;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
-use crate::fs::vfs::{Device, InodeData, S_IFCHR, S_IFLNK, S_IFREG, SyntheticFile, Vfs};
+use crate::fs::vfs::{Device, InodeData, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
 use crate::ids::Ino;
-use crate::kernel::Libos;
-use crate::node::{Node, SystemFile};
-use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use crate::node::Node;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -106,21 +105,7 @@ pub(super) fn add_resolver_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig)
     vfs.child(etc, b"resolv.conf")
 }
 
-fn install_system_files(vfs: &mut Vfs, root: Ino, files: &[(String, SystemFile)], now_ns: u64) {
-    for (path, file) in files {
-        match *file {
-            SystemFile::Link(target) => {
-                install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.as_bytes().into()), now_ns)
-            }
-            content => {
-                let file = Box::new(SyntheticFile { path: path.clone(), content });
-                install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(file), now_ns)
-            }
-        }
-    }
-}
-
-pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, system_files: &[(String, SystemFile)]) {
+pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, system_files: &[SystemEntry<'_>]) {
     let now = config.epoch_ns;
     for (path, mode) in DIRECTORIES {
         if let Ok(directory) = create_directories(vfs, root, &components(path), now)
@@ -146,35 +131,24 @@ pub(super) fn add_builtin_files(vfs: &mut Vfs, root: Ino, config: &LibosConfig, 
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Adds files, by path, to every container. No program may have started.
-    pub(crate) fn add_system_files(&mut self, files: &[(String, SystemFile)]) {
-        for container in 0..self.config.containers.len() {
+    pub(crate) fn add_system_files(&mut self, context: &Context, files: &[SystemEntry<'_>]) {
+        for container in 0..context.config.containers.len() {
             if let Node::File(root, _) = self.vfs.mounts.root_of(container) {
-                install_system_files(&mut self.vfs, root, files, self.config.epoch_ns);
-            }
-        }
-    }
-
-    /// Completes the inodes after an import. A generated file gets the content that `files` has for its path, or none.
-    pub(crate) fn restore_inodes(&mut self, files: Vec<(String, SystemFile)>) {
-        let mut by_path = BTreeMap::new();
-        by_path.extend(files);
-        for inode in self.vfs.inodes.values_mut() {
-            if let InodeData::Synthetic(file) = &mut inode.data {
-                file.content = by_path.get(&file.path).copied().unwrap_or_default();
+                install_system_files(&mut self.vfs, root, files, context.config.epoch_ns);
             }
         }
     }
 
     /// Writes the name servers that DHCP has supplied into `/etc/resolv.conf` of every container.
-    pub(crate) fn set_name_servers(&mut self, servers: &[Ipv4Addr]) {
-        if servers.is_empty() || self.config.resolver.ignores_dhcp {
+    pub(crate) fn set_name_servers(&mut self, context: &Context, servers: &[Ipv4Addr]) {
+        if servers.is_empty() || context.config.resolver.ignores_dhcp {
             return;
         }
         let text: String = servers.iter().map(|ip| format!("nameserver {ip}\n")).collect();
-        let text = text + &self.config.resolver.settings;
-        let now = self.wall_clock();
+        let text = text + &context.config.resolver.settings;
+        let now = context.wall_clock();
         let files: Vec<Ino> = self.vfs.mounts.namespaces.iter().filter_map(|namespace| namespace.resolv_conf).collect();
         for ino in files {
             // The inode stays, because it may be mounted or be a mount point. A mapping keeps the old content.
@@ -184,6 +158,24 @@ impl Libos {
                 inode.data = text_file(text.as_bytes());
                 self.vfs.touch(ino, now);
             }
+        }
+    }
+}
+
+/// A file of `/proc` or `/sys`.
+pub(crate) struct SystemEntry<'a> {
+    pub(crate) path: &'a str,
+    /// `None` for a regular file, whose text `procfs` generates.
+    pub(crate) link_target: Option<&'static str>,
+}
+
+fn install_system_files(vfs: &mut Vfs, root: Ino, files: &[SystemEntry<'_>], now_ns: u64) {
+    for &SystemEntry { path, link_target } in files {
+        match link_target {
+            Some(target) => {
+                install(vfs, root, path, S_IFLNK | 0o777, InodeData::Symlink(target.as_bytes().into()), now_ns);
+            }
+            None => install(vfs, root, path, S_IFREG | 0o444, InodeData::Synthetic(path.into()), now_ns),
         }
     }
 }

@@ -2,28 +2,20 @@
 //!
 //! Source: fcntl(2), "Managing signals"; socket(7), "Signals".
 
-use crate::backend::TaskId;
+use crate::context::{Context, Event};
 use crate::credentials::Ids;
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
 use crate::ids::FileId;
-use crate::kernel::Libos;
-use crate::task::signal::{self, SigInfo};
+use crate::task::signal::Recipient;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     FASYNC, POLL_ERR, POLL_HUP, POLL_IN, POLL_OUT, POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDNORM, POLLWRBAND,
-    POLLWRNORM, SIGIO,
+    POLLWRNORM,
 };
 use serde::{Deserialize, Serialize};
-
-/// The thread, process or process group that receives a file's signals.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Recipient {
-    Thread(u32),
-    Process(u32),
-    Group(u32),
-}
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SignalOwner {
@@ -32,7 +24,7 @@ pub(crate) struct SignalOwner {
     /// The signal to send with details. 0 stands for `SIGIO` without them.
     pub(crate) signal: u32,
     /// The descriptor through which `O_ASYNC` or a lease was set.
-    pub(super) fd: i32,
+    pub(crate) fd: i32,
     /// The file's wait key, while `O_ASYNC` is set.
     key: Option<WaitKey>,
     /// A write did not fit. Only then does a socket signal free space.
@@ -63,20 +55,12 @@ impl SignalOwners {
     fn files_of(&self, key: WaitKey) -> Vec<FileId> {
         self.by_key.range((key, FileId::MIN)..=(key, FileId::MAX)).map(|entry| entry.1).collect()
     }
-
-    /// Records that a write to the object behind `key` did not fit.
-    pub(crate) fn await_space(&mut self, key: WaitKey) {
-        for file in self.files_of(key) {
-            self.get_mut(file).awaits_space = true;
-        }
-    }
 }
 
-impl Libos {
+impl FileSystem {
     /// Sets or clears `O_ASYNC`. Returns `false`, with no effect, if this kind of file sends no signals.
-    pub(crate) fn set_async(&mut self, file: FileId, fd: i32, is_enabled: bool) -> bool {
-        let Some(key @ (WaitKey::Pipe(_) | WaitKey::Socket(_) | WaitKey::Terminal(_) | WaitKey::Inotify(_))) =
-            self.poll_file(file).1
+    pub(crate) fn set_async(&mut self, file: FileId, fd: i32, key: Option<WaitKey>, is_enabled: bool) -> bool {
+        let Some(key @ (WaitKey::Pipe(_) | WaitKey::Socket(_) | WaitKey::Terminal(_) | WaitKey::Inotify(_))) = key
         else {
             return false;
         };
@@ -94,26 +78,7 @@ impl Libos {
         true
     }
 
-    /// Returns the processes that a recipient covers.
-    pub(crate) fn processes_of(&self, recipient: Recipient) -> Vec<u32> {
-        match recipient {
-            Recipient::Thread(tid) => self.tasks.get(&TaskId(tid)).map(|task| task.process).into_iter().collect(),
-            Recipient::Process(pid) => self.processes.contains_key(&pid).then_some(pid).into_iter().collect(),
-            Recipient::Group(group) => self.processes.members_of(group).map(|member| member.id).collect(),
-        }
-    }
-
-    #[inline]
-    pub(super) fn signal_owners(&mut self, key: WaitKey, changed: Readiness) {
-        if !self.files.signal_owners.by_key.is_empty() {
-            for file in self.files.signal_owners.files_of(key) {
-                self.signal_owner(file, changed);
-            }
-        }
-    }
-
-    fn signal_owner(&mut self, file: FileId, changed: Readiness) {
-        let events = self.poll_file(file).0.0 & changed.0;
+    pub(crate) fn signal_readiness(&mut self, context: &mut Context, file: FileId, Readiness(events): Readiness) {
         let is_socket = self.files.get(file).is_some_and(|file| matches!(file.kind, FileKind::Socket(_)));
         let owner = self.files.signal_owners.get_mut(file);
         let (code, band) = match events {
@@ -125,36 +90,34 @@ impl Libos {
             }
             _ => return,
         };
-        self.send_io_signal(file, code, band);
+        context.emit(Event::IoSignal { file, code, band });
     }
 
-    /// Signals a file's owner, with a `POLL_*` code and the `poll` events that it stands for.
-    pub(super) fn send_io_signal(&mut self, file: FileId, code: u32, band: u32) {
-        let SignalOwner { recipient: Some((recipient, sender)), signal, fd, .. } = self.files.signal_owners.get(file)
-        else {
-            return;
-        };
-        for pid in self.processes_of(recipient) {
-            let Ok(target) = self.credentials_of(pid).map(|target| target.uid()) else { continue };
-            if sender.effective != 0
-                && ![sender.real, sender.effective].iter().any(|id| [target.real, target.saved].contains(id))
-            {
-                continue;
-            }
-            let mut send = |info| match recipient {
-                Recipient::Thread(tid) => signal::send_to_task(self, TaskId(tid), info),
-                _ => signal::send_to_process(self, pid, info),
-            };
-            // If the queue of real-time signals is full, a plain `SIGIO` tells the owner to poll.
-            if signal == 0
-                || !send(SigInfo {
-                    code: code as i32,
-                    words: [band.into(), fd as u64, 0, 0],
-                    ..SigInfo::kernel(signal)
-                })
-            {
-                send(SigInfo::kernel(SIGIO));
-            }
+    pub(crate) fn signal_owner(&self, file: FileId) -> SignalOwner {
+        self.files.signal_owners.get(file)
+    }
+
+    /// Sets the signal of `F_SETSIG`.
+    pub(crate) fn set_io_signal(&mut self, file: FileId, signal: u32) {
+        self.files.signal_owners.get_mut(file).signal = signal;
+    }
+
+    /// Sets the recipient of `F_SETOWN`. The user IDs of the `sender` decide which processes it may signal.
+    pub(crate) fn set_io_recipient(&mut self, file: FileId, recipient: Recipient, sender: Ids) {
+        self.files.signal_owners.get_mut(file).recipient = Some((recipient, sender));
+    }
+
+    /// Returns the files with `O_ASYNC` whose object has this key.
+    #[inline]
+    pub(crate) fn async_files(&self, key: WaitKey) -> Vec<FileId> {
+        let owners = &self.files.signal_owners;
+        if owners.by_key.is_empty() { Vec::new() } else { owners.files_of(key) }
+    }
+
+    /// Notes that a write has found no space, after which a socket signals that it is writable.
+    pub(crate) fn await_space(&mut self, key: WaitKey) {
+        for file in self.async_files(key) {
+            self.files.signal_owners.get_mut(file).awaits_space = true;
         }
     }
 }

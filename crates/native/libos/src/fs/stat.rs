@@ -4,14 +4,16 @@
 
 use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
 use crate::fs::mount::{FileSystemType, INTERNAL_MOUNT};
 use crate::fs::vfs::{MAX_FILES, NAME_MAX, S_IFCHR, S_IFIFO, S_IFSOCK, anonymous_device};
 use crate::fs::volume::volume_of;
 use crate::ids::{FileId, container_of};
-use crate::kernel::Libos;
 use crate::node::{MountId, Node};
 use crate::table::Key;
+use crate::task::Tasks;
 use linux_raw_sys::general::{ANON_INODE_FS_MAGIC, PIPEFS_MAGIC, PROC_SUPER_MAGIC, SOCKFS_MAGIC, TMPFS_MAGIC};
 
 /// The minor device number of the files in `/proc`.
@@ -27,12 +29,12 @@ const ST_RELATIME: u64 = 0x1000;
 
 /// The type of a file system, and the mount through which a file is seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct FileSystem {
+pub(crate) struct FileSystemId {
     magic: u32,
     mount: MountId,
 }
 
-impl FileSystem {
+impl FileSystemId {
     /// Returns the number in `/proc/self/mountinfo`. As on Linux, that file omits the file systems of unnamed files.
     pub(crate) fn mount_id(self) -> u32 {
         const UNLISTED: u32 = 1 << 16;
@@ -45,70 +47,72 @@ impl FileSystem {
     }
 }
 
-impl Libos {
-    pub(crate) fn stat(&self, node: Node) -> Result<Stat, Errno> {
+impl FileSystem {
+    pub(crate) fn stat(&self, context: &Context, tasks: &Tasks, node: Node) -> Result<Stat, Errno> {
         match self.underlying_node(node).unwrap_or(node) {
             Node::File(ino, _) => self.vfs.stat(ino),
-            Node::Proc(at) => Ok(self.proc_stat(at)),
-            Node::Open(file) => self.stat_unnamed(file),
+            Node::Proc(at) => Ok(self.proc_stat(context, tasks, at)),
+            Node::Open(file) => self.stat_unnamed(context, file),
         }
     }
 
-    fn stat_unnamed(&self, file: FileId) -> Result<Stat, Errno> {
+    fn stat_unnamed(&self, context: &Context, file: FileId) -> Result<Stat, Errno> {
         let description = self.files.get(file).ok_or(Errno::EBADF)?;
         let (dev, ino, mode, (uid, gid)) = match description.kind {
             FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
                 let pipe = self.pipes.get(id).ok_or(Errno::EBADF)?;
                 (PIPE_DEVICE, u64::from(id.index()) + 1, S_IFIFO | pipe.mode, pipe.owner)
             }
-            FileKind::Socket(id) => (SOCKET_DEVICE, id.inode(), S_IFSOCK | self.socket(id)?.mode, description.owner),
+            FileKind::Socket(id) => (SOCKET_DEVICE, id.inode(), S_IFSOCK | self.socket_mode(id), description.owner),
             FileKind::Device(_) | FileKind::Terminal(_) => {
                 (ANONYMOUS_DEVICE, u64::from(file.index()) + 2, S_IFCHR | 0o620, description.owner)
             }
             // As on Linux, all other files share one inode.
             _ => (ANONYMOUS_DEVICE, 1, 0o600, (0, 0)),
         };
-        Ok(Stat { dev, ino, mode, nlink: 1, uid, gid, times: [self.config.epoch_ns as i64; 3], ..Stat::default() })
+        Ok(Stat { dev, ino, mode, nlink: 1, uid, gid, times: [context.config.epoch_ns as i64; 3], ..Stat::default() })
     }
 
-    pub(crate) fn file_system(&self, node: Node) -> FileSystem {
+    pub(crate) fn file_system(&self, context: &Context, tasks: &Tasks, node: Node) -> FileSystemId {
         let magic = match self.underlying_node(node) {
-            Some(Node::File(_, mount)) => return FileSystem { magic: self.vfs.mounts.get(mount).kind.magic(), mount },
+            Some(Node::File(_, mount)) => {
+                return FileSystemId { magic: self.vfs.mounts.get(mount).kind.magic(), mount };
+            }
             Some(Node::Proc(at)) => match self.vfs.mounts.proc_of(container_of(at.pid())) {
-                Some(root) => return self.file_system(root),
+                Some(root) => return self.file_system(context, tasks, root),
                 None => PROC_SUPER_MAGIC,
             },
-            _ => match self.stat(node).map(|stat| stat.dev) {
+            _ => match self.stat(context, tasks, node).map(|stat| stat.dev) {
                 Ok(PIPE_DEVICE) => PIPEFS_MAGIC,
                 Ok(SOCKET_DEVICE) => SOCKFS_MAGIC,
                 _ => ANON_INODE_FS_MAGIC,
             },
         };
-        FileSystem { magic, mount: INTERNAL_MOUNT }
+        FileSystemId { magic, mount: INTERNAL_MOUNT }
     }
 
-    pub(crate) fn statfs(&self, node: Node) -> Statfs {
-        self.usage_of(self.file_system(node))
+    pub(crate) fn statfs(&self, context: &Context, tasks: &Tasks, node: Node) -> Statfs {
+        self.usage_of(self.file_system(context, tasks, node))
     }
 
     /// Like [`Self::statfs`], for the file system whose files have the device number `number`.
-    pub(crate) fn statfs_of_device(&self, number: u64) -> Option<Statfs> {
+    pub(crate) fn statfs_of_device(&self, context: &Context, tasks: &Tasks, number: u64) -> Option<Statfs> {
         let magic = match number {
             PIPE_DEVICE => PIPEFS_MAGIC,
             SOCKET_DEVICE => SOCKFS_MAGIC,
             ANONYMOUS_DEVICE => ANON_INODE_FS_MAGIC,
             _ => {
-                let mut mounts = self.vfs.mounts.of_container(self.current_container());
+                let mut mounts = self.vfs.mounts.of_container(tasks.current_container());
                 let (id, mount) =
                     mounts.find(|(_, mount)| self.vfs.stat(mount.root).is_ok_and(|root| root.dev == number))?;
-                return Some(self.statfs(Node::File(mount.root, id)));
+                return Some(self.statfs(context, tasks, Node::File(mount.root, id)));
             }
         };
-        Some(self.usage_of(FileSystem { magic, mount: INTERNAL_MOUNT }))
+        Some(self.usage_of(FileSystemId { magic, mount: INTERNAL_MOUNT }))
     }
 
     /// A volume that grows as needed reports the size that it could reach.
-    fn usage_of(&self, FileSystem { magic, mount }: FileSystem) -> Statfs {
+    fn usage_of(&self, FileSystemId { magic, mount }: FileSystemId) -> Statfs {
         let mount = self.vfs.mounts.get(mount);
         let root = mount.root;
         let minor = self.vfs.get(root).ok().map(|root| root.minor);

@@ -5,13 +5,15 @@
 //! Source: mknod(2), link(2), unlink(2), rmdir(2), rename(2).
 
 use crate::abi::{Errno, abi_flags};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::path::PathLookup;
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::{Inode, InodeData, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
+use crate::fs::vfs::{Device, FIRST_MINOR, Inode, InodeData, S_IFCHR, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::node::Node;
+use crate::task::Tasks;
 use linux_raw_sys::general::{CAP_MKNOD, IN_CREATE, IN_DELETE, W_OK, X_OK};
 use pollux_volume::name_bytes;
 
@@ -53,13 +55,13 @@ impl PathLookup {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Checks that a process may add an entry to a directory.
-    fn check_creation(&self, pid: u32, directory: Ino) -> Result<(), Errno> {
+    fn check_creation(&self, tasks: &Tasks, pid: u32, directory: Ino) -> Result<(), Errno> {
         if self.vfs.stat(directory)?.nlink == 0 {
             return Err(Errno::ENOENT);
         }
-        self.check_permission(pid, directory, W_OK | X_OK)
+        self.check_permission(tasks, pid, directory, W_OK | X_OK)
     }
 
     fn check_metadata_space(&mut self, directory: Ino, bytes: u64) -> Result<(), Errno> {
@@ -69,21 +71,28 @@ impl Libos {
     }
 
     /// Creates an inode for `directory` without linking it. Applies the umask.
-    pub(crate) fn create_inode(&mut self, pid: u32, directory: Ino, mode: u32, data: InodeData) -> Result<Ino, Errno> {
-        self.check_creation(pid, directory)?;
+    pub(crate) fn create_inode(
+        &mut self,
+        context: &Context,
+        tasks: &Tasks,
+        pid: u32,
+        directory: Ino,
+        mode: u32,
+        data: InodeData,
+    ) -> Result<Ino, Errno> {
+        self.check_creation(tasks, pid, directory)?;
         if matches!(data, InodeData::Device(_)) {
-            self.credentials_of(pid)?.require(CAP_MKNOD)?;
+            tasks.credentials_of(pid)?.require(CAP_MKNOD)?;
         }
         self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
         let is_volume_full = volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0;
-        if self.vfs.is_full() || is_volume_full || self.is_memory_short() {
+        if self.vfs.is_full() || is_volume_full || context.is_memory_short {
             return Err(Errno::ENOSPC);
         }
-        let umask =
-            if mode & S_IFMT != S_IFLNK { self.processes.get(&pid).map_or(0, |process| process.umask) } else { 0 };
-        let who = self.credentials_of(pid)?;
+        let umask = if mode & S_IFMT != S_IFLNK { tasks.process(pid).map_or(0, |process| process.umask) } else { 0 };
+        let who = tasks.credentials_of(pid)?;
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
-        let ino = self.vfs.add_beside(directory, mode, data, self.wall_clock());
+        let ino = self.vfs.add_beside(directory, mode, data, context.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
         inode.uid = uid;
         inode.gid = gid;
@@ -93,6 +102,8 @@ impl Libos {
     /// Creates the file that `lookup` has not found.
     pub(crate) fn create_file(
         &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
         pid: u32,
         lookup: &PathLookup,
         mode: u32,
@@ -101,20 +112,27 @@ impl Libos {
         let (directory, name) = lookup.new_entry(mode & S_IFMT == S_IFDIR)?;
         self.vfs.directory(directory)?;
         self.check_writable(lookup.parent)?;
-        let ino = self.create_inode(pid, directory, mode, data)?;
-        self.vfs.link(directory, name, ino, self.wall_clock())?;
-        self.notify_entry((directory, name), ino, IN_CREATE);
+        let ino = self.create_inode(context, tasks, pid, directory, mode, data)?;
+        self.vfs.link(directory, name, ino, context.wall_clock())?;
+        self.notify_entry(context, (directory, name), ino, IN_CREATE);
         Ok(ino)
     }
 
-    pub(crate) fn link(&mut self, pid: u32, source: Node, target: &PathLookup) -> Result<(), Errno> {
+    pub(crate) fn link(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        pid: u32,
+        source: Node,
+        target: &PathLookup,
+    ) -> Result<(), Errno> {
         let (directory, name) = target.new_entry(false)?;
         self.check_writable(target.parent)?;
         let ino = self.ino_of(source).ok_or(Errno::EXDEV)?;
-        if self.file_system(source) != self.file_system(target.parent) {
+        if self.file_system(context, tasks, source) != self.file_system(context, tasks, target.parent) {
             return Err(Errno::EXDEV);
         }
-        self.check_creation(pid, directory)?;
+        self.check_creation(tasks, pid, directory)?;
         if self.vfs.get(ino)?.kind() == S_IFDIR {
             return Err(Errno::EPERM);
         }
@@ -122,22 +140,23 @@ impl Libos {
         if self.vfs.get(ino)?.nlink == 0 && !self.vfs.linkable.remove(&ino) {
             return Err(Errno::ENOENT);
         }
-        self.vfs.link(directory, name, ino, self.wall_clock())?;
-        self.notify_link_count(ino);
-        self.notify_entry((directory, name), ino, IN_CREATE);
+        self.vfs.link(directory, name, ino, context.wall_clock())?;
+        self.notify_link_count(context, ino);
+        self.notify_entry(context, (directory, name), ino, IN_CREATE);
         Ok(())
     }
 
     /// Checks that a process may remove the entry of `ino`, and that it is a directory exactly if one is expected.
     fn check_removal(
         &self,
+        tasks: &Tasks,
         pid: u32,
         (directory, name): EntryName<'_>,
         ino: Ino,
         expects_directory: bool,
     ) -> Result<(), Errno> {
         let is_mount_point = self.vfs.directory(directory)?.has_mount_point(name);
-        self.permissions(directory)?.check_removal(self.credentials_of(pid)?, self.permissions(ino)?)?;
+        self.permissions(directory)?.check_removal(tasks.credentials_of(pid)?, self.permissions(ino)?)?;
         match (self.vfs.directory(ino).is_ok(), expects_directory) {
             (true, false) => Err(Errno::EISDIR),
             (false, true) => Err(Errno::ENOTDIR),
@@ -147,7 +166,14 @@ impl Libos {
     }
 
     /// `rmdir` if `is_rmdir`, and otherwise `unlink`.
-    pub(crate) fn remove(&mut self, pid: u32, lookup: &PathLookup, is_rmdir: bool) -> Result<(), Errno> {
+    pub(crate) fn remove(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        pid: u32,
+        lookup: &PathLookup,
+        is_rmdir: bool,
+    ) -> Result<(), Errno> {
         if !lookup.name.is_empty() {
             self.check_writable(lookup.parent)?;
         }
@@ -163,24 +189,26 @@ impl Libos {
             return Err(if self.is_directory(node) { Errno::EISDIR } else { Errno::ENOTDIR });
         }
         let (Node::File(ino, _), entry) = (node, lookup.parent_and_name()?) else { return Err(Errno::EPERM) };
-        self.check_removal(pid, entry, ino, is_rmdir)?;
-        self.remove_entry(entry, ino)?;
-        self.notify_entry(entry, ino, IN_DELETE);
+        self.check_removal(tasks, pid, entry, ino, is_rmdir)?;
+        self.remove_entry(context, entry, ino)?;
+        self.notify_entry(context, entry, ino, IN_DELETE);
         Ok(())
     }
 
-    fn remove_entry(&mut self, (directory, name): EntryName<'_>, ino: Ino) -> Result<(), Errno> {
+    fn remove_entry(&mut self, context: &mut Context, (directory, name): EntryName<'_>, ino: Ino) -> Result<(), Errno> {
         if self.vfs.directory(ino).is_ok_and(|directory| !directory.entries.is_empty()) {
             return Err(Errno::ENOTEMPTY);
         }
-        self.vfs.unlink(directory, name, self.wall_clock())?;
-        self.notify_link_count(ino);
+        self.vfs.unlink(directory, name, context.wall_clock())?;
+        self.notify_link_count(context, ino);
         self.vfs.queue_if_orphaned(ino);
         Ok(())
     }
 
     pub(crate) fn rename(
         &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
         pid: u32,
         source: &PathLookup,
         target: &PathLookup,
@@ -193,7 +221,9 @@ impl Libos {
         }
         let old = source.parent_and_name()?;
         let new = target.parent_and_name()?;
-        if source.parent != target.parent && self.file_system(source.parent) != self.file_system(target.parent) {
+        if source.parent != target.parent
+            && self.file_system(context, tasks, source.parent) != self.file_system(context, tasks, target.parent)
+        {
             return Err(Errno::EXDEV);
         }
         self.check_writable(source.parent)?;
@@ -222,33 +252,68 @@ impl Libos {
         if existing == Some(ino) {
             return Ok(());
         }
-        self.check_removal(pid, old, ino, is_directory(ino))?;
+        self.check_removal(tasks, pid, old, ino, is_directory(ino))?;
         match existing {
-            Some(existing) => self.check_removal(pid, new, existing, is_directory(at_target))?,
-            None => self.check_creation(pid, new.0)?,
+            Some(existing) => self.check_removal(tasks, pid, new, existing, is_directory(at_target))?,
+            None => self.check_creation(tasks, pid, new.0)?,
         }
         // A directory that gets a new parent has its `..` entry changed.
         for moved in [ino, at_target].into_iter().filter(|&moved| old.0 != new.0 && is_directory(moved)) {
-            self.check_permission(pid, moved, W_OK)?;
+            self.check_permission(tasks, pid, moved, W_OK)?;
         }
         match existing {
-            Some(existing) if exchanges => return self.move_entries(&[(ino, old, new), (existing, new, old)]),
-            Some(existing) => self.remove_entry(new, existing)?,
+            Some(existing) if exchanges => return self.move_entries(context, &[(ino, old, new), (existing, new, old)]),
+            Some(existing) => self.remove_entry(context, new, existing)?,
             None => {}
         }
-        self.move_entries(&[(ino, old, new)])
+        self.move_entries(context, &[(ino, old, new)])
     }
 
     /// Removes all old entries before it adds the new ones, so that entries can be exchanged.
-    fn move_entries(&mut self, moves: &[(Ino, EntryName<'_>, EntryName<'_>)]) -> Result<(), Errno> {
-        let now = self.wall_clock();
+    fn move_entries(
+        &mut self,
+        context: &mut Context,
+        moves: &[(Ino, EntryName<'_>, EntryName<'_>)],
+    ) -> Result<(), Errno> {
+        let now = context.wall_clock();
         for &(_, (directory, name), _) in moves {
             self.vfs.unlink(directory, name, now)?;
         }
         for &(ino, old, new @ (directory, name)) in moves {
             self.vfs.link(directory, name, ino, now)?;
-            self.notify_move(old, new, ino);
+            self.notify_move(context, old, new, ino);
         }
         Ok(())
+    }
+
+    /// Creates the inode of a pseudo-terminal, and keeps it until [`Self::remove_pty_file`]. It gets the name that `lookup`
+    /// has searched for, if that is free and not on a volume.
+    pub(crate) fn add_pty_file(
+        &mut self,
+        context: &Context,
+        lookup: Option<&PathLookup>,
+        id: u32,
+        owner: (u32, u32),
+    ) -> Result<Ino, Errno> {
+        let entry = lookup.filter(|lookup| lookup.node.is_none()).and_then(|lookup| lookup.parent_and_name().ok());
+        let entry = entry.filter(|&(directory, _)| volume_of(directory).is_none());
+        let directory = entry.and_then(|(directory, _)| self.vfs.get(directory).ok());
+        let minor = directory.map_or(FIRST_MINOR, |directory| directory.minor);
+        let now = context.wall_clock();
+        let ino = self.vfs.add(minor, S_IFCHR | 0o620, InodeData::Device(Device::Pty(id)), now);
+        self.vfs.acquire_inode(ino);
+        let inode = self.vfs.get_mut(ino)?;
+        (inode.uid, inode.gid) = owner;
+        if let Some((directory, name)) = entry {
+            self.vfs.link(directory, name, ino, now)?;
+        }
+        Ok(ino)
+    }
+
+    pub(crate) fn remove_pty_file(&mut self, context: &Context, ino: Ino) {
+        if let Some((directory, name)) = self.vfs.newest_name(ino) {
+            let _ = self.vfs.unlink(directory, &name, context.wall_clock());
+        }
+        self.vfs.release_inode(ino);
     }
 }

@@ -5,8 +5,9 @@
 use crate::abi::Errno;
 use crate::backend::Backend;
 use crate::container::ContainerConfig;
+use crate::context::Context;
 use crate::credentials::Credentials;
-use crate::kernel::Libos;
+use crate::fs::FileSystem;
 use crate::node::Node;
 use alloc::sync::Arc;
 use alloc::vec;
@@ -95,11 +96,12 @@ impl User {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Resolves `name` in a container, and adds that container's further groups. Fails with `ESRCH` if a user or group
     /// is unknown.
     pub(crate) fn lookup_user(
         &mut self,
+        context: &Context,
         container: usize,
         name: &[u8],
         backend: &mut dyn Backend,
@@ -107,7 +109,7 @@ impl Libos {
         let passwd = self.read_database(container, b"/etc/passwd", backend)?;
         let group = self.read_database(container, b"/etc/group", backend)?;
         let mut user = find_user(name, &passwd, &group).ok_or(Errno::ESRCH)?;
-        for name in &self.config.containers[container].groups {
+        for name in &context.config.containers[container].groups {
             let gid = find_group(name, &group).ok_or(Errno::ESRCH)?;
             if !user.groups.contains(&gid) {
                 user.groups.push(gid);

@@ -10,10 +10,11 @@ use crate::abi::{Errno, Stat};
 use crate::fs::contents::FileContents;
 use crate::fs::image::RootImageError;
 use crate::fs::mount::Mounts;
+use crate::fs::populate::SystemEntry;
 use crate::fs::usage::FileUsage;
 use crate::fs::volume::writeback::VolumeState;
 use crate::ids::{Ino, PipeId};
-use crate::node::{Node, SystemFile};
+use crate::node::Node;
 use crate::serde_support::is_default;
 use crate::{LibosConfig, RootImage};
 use alloc::boxed::Box;
@@ -118,15 +119,6 @@ impl Directory {
     }
 }
 
-/// A file whose content is generated on read.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SyntheticFile {
-    /// Where it was created. Another version of the library OS finds the content by it.
-    pub(crate) path: alloc::string::String,
-    #[serde(skip)]
-    pub(crate) content: SystemFile,
-}
-
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum InodeData {
     File(FileContents),
@@ -137,7 +129,7 @@ pub(crate) enum InodeData {
     Pipe(Option<PipeId>),
     /// A UNIX socket file.
     Socket,
-    Synthetic(Box<SyntheticFile>),
+    Synthetic(Box<str>),
 }
 
 impl InodeData {
@@ -201,10 +193,7 @@ pub(crate) struct Vfs {
 }
 
 impl Vfs {
-    pub(crate) fn new(
-        config: &LibosConfig,
-        system_files: &[(alloc::string::String, SystemFile)],
-    ) -> Result<Self, RootImageError> {
+    pub(crate) fn new(config: &LibosConfig, system_files: &[SystemEntry<'_>]) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: PackedMap::new(),
             xattrs: BTreeMap::new(),

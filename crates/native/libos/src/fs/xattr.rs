@@ -5,13 +5,15 @@
 //! Source: xattr(7), setxattr(2), capabilities(7).
 
 use crate::abi::{Errno, abi_flags};
+use crate::context::Context;
 use crate::credentials::FileCapabilities;
+use crate::fs::FileSystem;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::{S_IFDIR, S_IFMT, S_IFREG, Vfs};
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::node::Node;
+use crate::task::Tasks;
 use crate::vma::PAGE;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SETFCAP, CAP_SYS_ADMIN, IN_ATTRIB, R_OK, S_ISVTX, W_OK};
@@ -77,11 +79,19 @@ impl Vfs {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Checks that a process may read (`R_OK`) or change (`W_OK`) an attribute, and returns the file's inode.
-    fn check_xattr_access(&self, pid: u32, node: Node, name: &[u8], access: u32) -> Result<Ino, Errno> {
-        let who = self.credentials_of(pid)?;
-        let file = Permissions::from(self.stat(node)?);
+    fn check_xattr_access(
+        &self,
+        context: &Context,
+        tasks: &Tasks,
+        pid: u32,
+        node: Node,
+        name: &[u8],
+        access: u32,
+    ) -> Result<Ino, Errno> {
+        let who = tasks.credentials_of(pid)?;
+        let file = Permissions::from(self.stat(context, tasks, node)?);
         let writes = access == W_OK;
         let kind = file.mode & S_IFMT;
         let is_hidden = name.starts_with(TRUSTED) && !who.has(CAP_SYS_ADMIN)
@@ -106,15 +116,22 @@ impl Libos {
         self.ino_of(node).ok_or(Errno::EOPNOTSUPP)
     }
 
-    pub(crate) fn get_xattr(&self, pid: u32, node: Node, name: &[u8]) -> Result<Vec<u8>, Errno> {
-        let ino = self.check_xattr_access(pid, node, name, R_OK)?;
+    pub(crate) fn get_xattr(
+        &self,
+        context: &Context,
+        tasks: &Tasks,
+        pid: u32,
+        node: Node,
+        name: &[u8],
+    ) -> Result<Vec<u8>, Errno> {
+        let ino = self.check_xattr_access(context, tasks, pid, node, name, R_OK)?;
         self.vfs.xattrs(ino).get(name).cloned().ok_or(Errno::ENODATA)
     }
 
     /// Returns the names that the process may see, each followed by a NUL.
-    pub(crate) fn list_xattrs(&self, pid: u32, node: Node) -> Result<Vec<u8>, Errno> {
+    pub(crate) fn list_xattrs(&self, tasks: &Tasks, pid: u32, node: Node) -> Result<Vec<u8>, Errno> {
         let Some(ino) = self.ino_of(node) else { return Ok(Vec::new()) };
-        let sees_trusted = self.credentials_of(pid)?.has(CAP_SYS_ADMIN);
+        let sees_trusted = tasks.credentials_of(pid)?.has(CAP_SYS_ADMIN);
         let names = self.vfs.xattrs(ino).keys().filter(|name| is_supported(name));
         let names = names.filter(|name| sees_trusted || !name.starts_with(TRUSTED));
         Ok(names.flat_map(|name| name.iter().copied().chain([0])).collect())
@@ -123,6 +140,8 @@ impl Libos {
     /// Sets an attribute, or removes it if `value` is `None`.
     pub(crate) fn set_xattr(
         &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
         pid: u32,
         node: Node,
         name: &[u8],
@@ -133,7 +152,7 @@ impl Libos {
             return Err(Errno::EINVAL);
         }
         self.check_writable(node)?;
-        let ino = self.check_xattr_access(pid, node, name, W_OK)?;
+        let ino = self.check_xattr_access(context, tasks, pid, node, name, W_OK)?;
         self.wait_for_growth(ino)?;
         let mut xattrs = self.vfs.xattrs(ino).clone();
         let before = page_count(&xattrs);
@@ -151,8 +170,8 @@ impl Libos {
             }
             _ => self.vfs.replace_xattrs(ino, xattrs),
         }
-        self.vfs.get_mut(ino)?.times[2] = self.wall_clock() as i64;
-        self.notify_file(ino, IN_ATTRIB);
+        self.vfs.get_mut(ino)?.times[2] = context.wall_clock() as i64;
+        self.notify_file(context, ino, IN_ATTRIB);
         Ok(())
     }
 }

@@ -5,12 +5,14 @@
 //! Source: mq_overview(7), mq_notify(3); `linux/mqueue.h`.
 
 use crate::abi::Errno;
+use crate::context::{Context, Event};
+use crate::fs::FileSystem;
 use crate::fs::file::FileKind;
 use crate::ids::{FileId, QueueId};
 use crate::ipc::sysv::IpcPermissions;
-use crate::kernel::Libos;
 use crate::table::Table;
-use crate::task::signal::{self, SigInfo};
+use crate::task::Tasks;
+use crate::task::signal::SigInfo;
 use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -99,88 +101,101 @@ impl PosixQueues {
             Readiness::IN.when(queue.len() > 0).union(Readiness::OUT.when(queue.len() < queue.max_messages))
         })
     }
-}
 
-impl Libos {
     /// Adds a queue. Those of its owner may reserve `limit` bytes (`RLIMIT_MSGQUEUE`).
-    pub(crate) fn create_queue(&mut self, name: Vec<u8>, queue: PosixQueue, limit: u64) -> Result<QueueId, Errno> {
-        let all = || self.posix_queues.table.iter().map(|(_, other)| other).chain([&queue]);
+    pub(crate) fn create_queue(
+        &mut self,
+        context: &Context,
+        name: Vec<u8>,
+        queue: PosixQueue,
+        limit: u64,
+    ) -> Result<QueueId, Errno> {
+        let all = || self.table.iter().map(|(_, other)| other).chain([&queue]);
         let own = all().filter(|other| other.permissions.uid == queue.permissions.uid);
         if own.map(PosixQueue::reserved_bytes).sum::<u64>() > limit {
             return Err(Errno::EMFILE);
         }
-        if all().map(PosixQueue::reserved_bytes).sum::<u64>() > self.config.max_memory / MEMORY_DIVISOR {
+        if all().map(PosixQueue::reserved_bytes).sum::<u64>() > context.config.max_memory / MEMORY_DIVISOR {
             return Err(Errno::ENOMEM);
         }
-        let id = self.posix_queues.table.insert(PosixQueue { references: 1, ..queue });
-        self.posix_queues.by_name.insert(name, id);
+        let id = self.table.insert(PosixQueue { references: 1, ..queue });
+        self.by_name.insert(name, id);
         Ok(id)
     }
 
-    pub(crate) fn unlink_queue(&mut self, name: &[u8]) {
-        if let Some(id) = self.posix_queues.by_name.remove(name) {
-            self.release_queue(id);
+    pub(crate) fn unlink_queue(&mut self, context: &mut Context, tasks: &Tasks, fs: &FileSystem, name: &[u8]) {
+        if let Some(id) = self.by_name.remove(name) {
+            self.release_queue(context, tasks, fs, id);
         }
     }
 
     /// Drops the reference of a name or an open file.
-    pub(crate) fn release_queue(&mut self, id: QueueId) {
-        self.drop_stale_registration(id);
-        let Ok(queue) = self.posix_queues.get_mut(id) else { return };
+    pub(crate) fn release_queue(&mut self, context: &mut Context, tasks: &Tasks, fs: &FileSystem, id: QueueId) {
+        self.drop_stale_registration(context, tasks, fs, id);
+        let Ok(queue) = self.get_mut(id) else { return };
         queue.references -= 1;
         if queue.references == 0 {
-            self.posix_queues.table.remove(id);
+            self.table.remove(id);
         }
     }
 
     /// Removes the registration of a process that no longer has the queue open.
-    fn drop_stale_registration(&mut self, id: QueueId) {
-        let Some((pid, _)) = self.posix_queues.get(id).ok().and_then(|queue| queue.registration) else { return };
-        let mut fds = self.processes.get(&pid).into_iter().flat_map(|process| process.fds.iter().flatten());
-        if !fds.any(|fd| self.files.get(fd.file).is_some_and(|file| file.kind == FileKind::MessageQueue(id))) {
-            self.unregister_from_queue(id, pid);
+    fn drop_stale_registration(&mut self, context: &mut Context, tasks: &Tasks, fs: &FileSystem, id: QueueId) {
+        let Some((pid, _)) = self.get(id).ok().and_then(|queue| queue.registration) else { return };
+        let mut fds = tasks.process(pid).into_iter().flat_map(|process| process.fds.iter().flatten());
+        if !fds.any(|fd| fs.file(fd.file).is_some_and(|file| file.kind == FileKind::MessageQueue(id))) {
+            self.unregister_from_queue(context, id, pid);
         }
     }
 
-    pub(crate) fn register_with_queue(&mut self, id: QueueId, pid: u32, how: Notification) -> Result<(), Errno> {
-        self.drop_stale_registration(id);
-        let registration = &mut self.posix_queues.get_mut(id)?.registration;
+    pub(crate) fn register_with_queue(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        fs: &FileSystem,
+        id: QueueId,
+        pid: u32,
+        how: Notification,
+    ) -> Result<(), Errno> {
+        self.drop_stale_registration(context, tasks, fs, id);
+        let registration = &mut self.get_mut(id)?.registration;
         if registration.is_some() {
             return Err(Errno::EBUSY);
         }
         *registration = Some((pid, how));
         if let Notification::Netlink(file, _) = how {
-            self.files.add_ref(file);
+            context.emit(Event::HoldFile(file));
         }
         Ok(())
     }
 
-    pub(crate) fn unregister_from_queue(&mut self, id: QueueId, pid: u32) {
-        let Ok(queue) = self.posix_queues.get_mut(id) else { return };
+    pub(crate) fn unregister_from_queue(&mut self, context: &mut Context, id: QueueId, pid: u32) {
+        let Ok(queue) = self.get_mut(id) else { return };
         if let Some((_, Notification::Netlink(file, cookie))) = queue.registration.take_if(|it| it.0 == pid) {
-            self.send_cookie(file, cookie, NOTIFY_REMOVED);
+            self.send_cookie(context, file, cookie, NOTIFY_REMOVED);
         }
     }
 
-    fn send_cookie(&mut self, file: FileId, cookie: Cookie, event: u8) {
+    fn send_cookie(&mut self, context: &mut Context, file: FileId, cookie: Cookie, event: u8) {
         let [start @ .., _] = cookie;
-        if let Some(&FileKind::Socket(socket)) = self.files.get(file).map(|file| &file.kind) {
-            let _ = self.queue_netlink_response(socket, [&start[..], &[event]].concat());
-        }
-        self.close_file(file);
+        context.emit(Event::NetlinkMessage(file, [&start[..], &[event]].concat()));
+        context.emit(Event::CloseFile(file));
     }
 
     /// Returns `false` if the queue is full. `sender` is a PID and a user.
     pub(crate) fn send_to_queue(
         &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        fs: &FileSystem,
         id: QueueId,
         priority: u32,
         text: Vec<u8>,
         sender: (u32, u32),
     ) -> Result<bool, Errno> {
-        self.drop_stale_registration(id);
-        let has_receiver = self.wait_queues.has_waiter(WaitKey::QueueReceiver(id));
-        let queue = self.posix_queues.get_mut(id)?;
+        self.drop_stale_registration(context, tasks, fs, id);
+        let has_receiver = context.wait_queues.has_waiter(WaitKey::QueueReceiver(id));
+        let queue = self.get_mut(id)?;
         if queue.len() >= queue.max_messages {
             return Ok(false);
         }
@@ -190,20 +205,20 @@ impl Libos {
         match queue.registration.take_if(|_| is_due) {
             Some((pid, Notification::Signal { signal: signal @ 1.., value })) => {
                 let words = [u64::from(sender.0) | u64::from(sender.1) << u32::BITS, value, 0, 0];
-                signal::send_to_process(self, pid, SigInfo { code: SI_MESGQ, words, ..SigInfo::kernel(signal) });
+                tasks.send_to_process(context, pid, SigInfo { code: SI_MESGQ, words, ..SigInfo::kernel(signal) });
             }
-            Some((_, Notification::Netlink(file, cookie))) => self.send_cookie(file, cookie, NOTIFY_WOKENUP),
+            Some((_, Notification::Netlink(file, cookie))) => self.send_cookie(context, file, cookie, NOTIFY_WOKENUP),
             _ => {}
         }
-        self.wake_one(WaitKey::QueueReceiver(id), WaitMode::Consumer);
-        self.notify(WaitKey::Queue(id), Readiness::IN);
+        context.wake_one(WaitKey::QueueReceiver(id), WaitMode::Consumer);
+        context.notify(WaitKey::Queue(id), Readiness::IN);
         Ok(true)
     }
 
     /// Takes the oldest message of the highest priority.
-    pub(crate) fn receive_from_queue(&mut self, id: QueueId) -> Option<(u32, Vec<u8>)> {
-        let ((Reverse(priority), _), text) = self.posix_queues.get_mut(id).ok()?.messages.pop_first()?;
-        self.notify(WaitKey::Queue(id), Readiness::OUT);
+    pub(crate) fn receive_from_queue(&mut self, context: &mut Context, id: QueueId) -> Option<(u32, Vec<u8>)> {
+        let ((Reverse(priority), _), text) = self.get_mut(id).ok()?.messages.pop_first()?;
+        context.notify(WaitKey::Queue(id), Readiness::OUT);
         Some((priority, text))
     }
 }

@@ -1,12 +1,14 @@
-//! System V message queues.
+//! System V message self.
 //!
 //! Source: msgget(2), msgop(2), msgctl(2); `linux/msg.h`.
 
 use crate::abi::Errno;
+use crate::context::{Context, Event};
+use crate::ipc::proc::{proc_line, proc_table};
 use crate::ipc::sysv::{IpcId, IpcTable};
-use crate::kernel::Libos;
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::VecDeque;
+use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -64,77 +66,99 @@ pub(crate) struct MessageQueues {
     used_bytes: u64,
 }
 
-impl Libos {
+impl MessageQueues {
     /// Returns `false` if the queue is full.
-    pub(crate) fn push_message(&mut self, id: IpcId, message: Message, pid: u32) -> Result<bool, Errno> {
+    pub(crate) fn push_message(
+        &mut self,
+        context: &mut Context,
+        id: IpcId,
+        message: Message,
+        pid: u32,
+    ) -> Result<bool, Errno> {
         let len = message.text.len() as u64;
-        let now = self.ipc_time();
-        let queues = &mut self.message_queues;
-        let queue = &mut queues.table.get(id)?.body;
+        let now = context.wall_clock_seconds();
+
+        let queue = &mut self.table.get(id)?.body;
         if queue.space().is_none_or(|space| len > space) {
             return Ok(false);
         }
-        if queues.used_bytes > self.config.max_memory / MEMORY_DIVISOR {
+        if self.used_bytes > context.config.max_memory / MEMORY_DIVISOR {
             return Err(Errno::ENOMEM);
         }
-        queues.used_bytes += len + OVERHEAD_BYTES;
+        self.used_bytes += len + OVERHEAD_BYTES;
         queue.bytes += len;
         queue.last_send = (pid, now);
         let kind = message.kind;
         queue.messages.push_back(message);
-        self.wake_message_receivers(id, kind);
+        self.wake_message_receivers(context, id, kind);
         Ok(true)
     }
 
     /// Wakes one receiver for each selection that a new message matches. Those of other single types are not visited.
-    fn wake_message_receivers(&mut self, queue: IpcId, new_kind: i64) {
+    fn wake_message_receivers(&mut self, context: &mut Context, queue: IpcId, new_kind: i64) {
         let key = |is_negated, kind| WaitKey::MessageReceiver { queue, is_negated, kind };
-        let mut keys = self.wait_queues.keys_in(key(false, i64::MIN)..=key(false, 0));
+        let mut keys = context.wait_queues.keys_in(key(false, i64::MIN)..=key(false, 0));
         keys.push(key(false, new_kind));
-        keys.extend(self.wait_queues.keys_in(key(true, i64::MIN)..=key(true, i64::MAX)));
+        keys.extend(context.wait_queues.keys_in(key(true, i64::MIN)..=key(true, i64::MAX)));
         for key in keys {
             if let WaitKey::MessageReceiver { is_negated, kind, .. } = key
                 && is_selected(new_kind, kind, is_negated)
             {
-                self.wake_one(key, WaitMode::Consumer);
+                context.wake_one(key, WaitMode::Consumer);
             }
         }
     }
 
     /// Wakes the first sender whose message fits.
-    pub(crate) fn wake_message_sender(&mut self, id: IpcId) {
-        let Some(space) = self.message_queues.table.get(id).ok().and_then(|queue| queue.body.space()) else { return };
-        self.wake_one_if(WaitKey::MessageSender(id), WaitMode::Producer, |len| u64::from(len) <= space);
+    pub(crate) fn wake_message_sender(&mut self, context: &mut Context, id: IpcId) {
+        let Some(space) = self.table.get(id).ok().and_then(|queue| queue.body.space()) else { return };
+        let max_value = u32::try_from(space).unwrap_or(u32::MAX);
+        context.emit(Event::WakeOne { key: WaitKey::MessageSender(id), mode: WaitMode::Producer, max_value });
     }
 
     /// Wakes all senders and receivers, because the queue's permissions or size have changed, or it is gone.
-    pub(crate) fn wake_message_waiters(&mut self, queue: IpcId) {
+    pub(crate) fn wake_message_waiters(&mut self, context: &mut Context, queue: IpcId) {
         let key = |is_negated, kind| WaitKey::MessageReceiver { queue, is_negated, kind };
-        for key in self.wait_queues.keys_in(key(false, i64::MIN)..=key(true, i64::MAX)) {
-            self.wake_all(key);
+        for key in context.wait_queues.keys_in(key(false, i64::MIN)..=key(true, i64::MAX)) {
+            context.wake_all(key);
         }
-        self.wake_all(WaitKey::MessageSender(queue));
+        context.wake_all(WaitKey::MessageSender(queue));
     }
 
     pub(crate) fn has_message(&mut self, id: IpcId, wanted: i64, is_negated: bool) -> bool {
-        self.message_queues.table.get(id).is_ok_and(|queue| queue.body.select(wanted, is_negated).is_some())
+        self.table.get(id).is_ok_and(|queue| queue.body.select(wanted, is_negated).is_some())
     }
 
-    pub(crate) fn take_message(&mut self, id: IpcId, position: usize, pid: u32) -> Result<Message, Errno> {
-        let now = self.ipc_time();
-        let queues = &mut self.message_queues;
-        let queue = &mut queues.table.get(id)?.body;
+    pub(crate) fn take_message(
+        &mut self,
+        context: &mut Context,
+        id: IpcId,
+        position: usize,
+        pid: u32,
+    ) -> Result<Message, Errno> {
+        let now = context.wall_clock_seconds();
+
+        let queue = &mut self.table.get(id)?.body;
         let message = queue.messages.remove(position).ok_or(Errno::ENOMSG)?;
         queue.bytes -= message.text.len() as u64;
         queue.last_receive = (pid, now);
-        queues.used_bytes -= message.text.len() as u64 + OVERHEAD_BYTES;
-        self.wake_message_sender(id);
+        self.used_bytes -= message.text.len() as u64 + OVERHEAD_BYTES;
+        self.wake_message_sender(context, id);
         Ok(message)
     }
 
-    pub(crate) fn remove_message_queue(&mut self, id: IpcId) {
-        let queue = self.message_queues.table.remove(id).unwrap_or_default();
-        self.message_queues.used_bytes -= queue.bytes + queue.messages.len() as u64 * OVERHEAD_BYTES;
-        self.wake_message_waiters(id);
+    pub(crate) fn remove_message_queue(&mut self, context: &mut Context, id: IpcId) {
+        let queue = self.table.remove(id).unwrap_or_default();
+        self.used_bytes -= queue.bytes + queue.messages.len() as u64 * OVERHEAD_BYTES;
+        self.wake_message_waiters(context, id);
+    }
+
+    pub(crate) fn list_message_queues(&mut self) -> String {
+        let lines = self.table.iter().map(|it| {
+            let Queue { ref messages, bytes, last_send: send, last_receive: receive, .. } = it.body;
+            let counts = [bytes, messages.len() as u64, send.0.into(), receive.0.into()];
+            proc_line(it, &counts, &[send.1, receive.1, it.change_time])
+        });
+        proc_table("msqid perms cbytes qnum lspid lrpid uid gid cuid cgid stime rtime ctime", lines)
     }
 }

@@ -8,12 +8,15 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
+use crate::context::Context;
 use crate::credentials::Credentials;
+use crate::ipc::proc::{proc_line, proc_table};
 use crate::ipc::sysv::{IPC_NOWAIT, IpcId, IpcTable};
-use crate::kernel::Libos;
 use crate::sysctl::{MAX_SEMAPHORES, SemaphoreLimits};
+use crate::task::Tasks;
 use crate::wait_queue::{WaitKey, WaitMode};
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -154,87 +157,110 @@ fn changed_indices(operations: &[Operation]) -> impl Iterator<Item = u16> {
     operations.iter().filter(|operation| operation.delta != 0).map(|operation| operation.index)
 }
 
-impl Libos {
+impl Semaphores {
     /// Returns whether the operations were applied. If not, `task` is in a wait queue. They are then applied once they
     /// can be, and the task wakes with the result in `progress.outcome`.
     pub(crate) fn operate_semaphores(
         &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
         id: IpcId,
         (task, pid): (TaskId, u32),
         operations: Vec<Operation>,
     ) -> Result<bool, Errno> {
-        let Some(condition) = self.semaphores.apply(id, pid, &operations, self.ipc_time())? else {
-            self.complete_semaphore_waiters(id, changed_indices(&operations).collect());
+        let Some(condition) = self.apply(id, pid, &operations, context.wall_clock_seconds())? else {
+            self.complete_semaphore_waiters(context, tasks, id, changed_indices(&operations).collect());
             return Ok(true);
         };
-        self.enqueue_semaphore_waiter(task, Waiter { pid, operations }, condition);
+        self.enqueue_semaphore_waiter(context, tasks, task, Waiter { pid, operations }, condition);
         Ok(false)
     }
 
     /// Makes `condition` the only one that a task waits for.
-    fn enqueue_semaphore_waiter(&mut self, id: TaskId, waiter: Waiter, condition: Condition) {
-        let Some(task) = self.tasks.get_mut(&id) else { return };
+    fn enqueue_semaphore_waiter(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        id: TaskId,
+        waiter: Waiter,
+        condition: Condition,
+    ) {
+        let Some(task) = tasks.task_mut(id) else { return };
         for entry in task.wait_entries.drain(..) {
-            self.wait_queues.remove(entry);
+            context.wait_queues.remove(entry);
         }
-        task.wait_entries.push(self.wait_queues.enqueue(condition.key, WaitMode::Shared, id, condition.min_value));
-        self.semaphores.waiters.insert(id, waiter);
+        task.wait_entries.push(context.wait_queues.enqueue(condition.key, WaitMode::Shared, id, condition.min_value));
+        self.waiters.insert(id, waiter);
     }
 
-    fn finish_semaphore_wait(&mut self, id: TaskId, outcome: Result<(), Errno>) {
-        if let Some(task) = self.tasks.get_mut(&id) {
+    fn finish_semaphore_wait(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        id: TaskId,
+        outcome: Result<(), Errno>,
+    ) {
+        if let Some(task) = tasks.task_mut(id) {
             task.progress.outcome = Some(outcome);
         }
-        self.wake_task(id);
-        self.leave_wait_queues(id);
+        tasks.wake_task(context, id);
+        tasks.leave_wait_queues(context, id);
     }
 
     /// Returns a waiter whose condition on a semaphore holds. Those that need an exact value come first, because the
     /// others change it.
-    fn next_semaphore_waiter(&mut self, set: IpcId, index: u16) -> Option<TaskId> {
-        let value = self.semaphores.sets.get(set).ok()?.body.semaphores.get(usize::from(index))?.value;
+    fn next_semaphore_waiter(&mut self, context: &Context, set: IpcId, index: u16) -> Option<TaskId> {
+        let value = self.sets.get(set).ok()?.body.semaphores.get(usize::from(index))?.value;
         let key = |exactly| WaitKey::Semaphore { set, index, exactly };
-        match self.wait_queues.find(key(Some(value)), WaitMode::Shared, |_| true) {
-            None if value > 0 => self.wait_queues.find(key(None), WaitMode::Shared, |min| min <= value as u32),
+        match context.wait_queues.find(key(Some(value)), WaitMode::Shared, |_| true) {
+            None if value > 0 => context.wait_queues.find(key(None), WaitMode::Shared, |min| min <= value as u32),
             found => found,
         }
     }
 
     /// Applies the operations that the semaphores at the `changed` indices no longer block.
-    fn complete_semaphore_waiters(&mut self, id: IpcId, mut changed: Vec<u16>) {
+    fn complete_semaphore_waiters(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        id: IpcId,
+        mut changed: Vec<u16>,
+    ) {
         while let Some(&index) = changed.last() {
-            let Some(task) = self.next_semaphore_waiter(id, index) else {
+            let Some(task) = self.next_semaphore_waiter(context, id, index) else {
                 changed.pop();
                 continue;
             };
-            let waiter = self.semaphores.waiters.remove(&task).expect("a task in the wait queue has operations");
-            match self.semaphores.apply(id, waiter.pid, &waiter.operations, self.ipc_time()) {
-                Ok(Some(condition)) => self.enqueue_semaphore_waiter(task, waiter, condition),
+            let waiter = self.waiters.remove(&task).expect("a task in the wait queue has operations");
+            match self.apply(id, waiter.pid, &waiter.operations, context.wall_clock_seconds()) {
+                Ok(Some(condition)) => self.enqueue_semaphore_waiter(context, tasks, task, waiter, condition),
                 result => {
                     changed.extend(changed_indices(&waiter.operations));
-                    self.finish_semaphore_wait(task, result.map(drop));
+                    self.finish_semaphore_wait(context, tasks, task, result.map(drop));
                 }
             }
         }
     }
 
     /// `GETZCNT` and `GETNCNT`.
-    pub(crate) fn count_semaphore_waiters(&self, set: IpcId, index: u16, for_zero: bool) -> usize {
+    pub(crate) fn count_semaphore_waiters(&self, context: &Context, set: IpcId, index: u16, for_zero: bool) -> usize {
         let key = |exactly| WaitKey::Semaphore { set, index, exactly };
         let keys = if for_zero { key(Some(i16::MIN))..=key(Some(i16::MAX)) } else { key(None)..=key(None) };
-        self.wait_queues.tasks_in(keys).count()
+        context.wait_queues.tasks_in(keys).count()
     }
 
     /// `SETVAL` and `SETALL`, which also clear the undo entries.
     pub(crate) fn set_semaphores(
         &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
         id: IpcId,
         indices: Range<usize>,
         values: &[i16],
         pid: u32,
     ) -> Result<(), Errno> {
-        let now = self.ipc_time();
-        let set = self.semaphores.sets.get(id)?;
+        let now = context.wall_clock_seconds();
+        let set = self.sets.get(id)?;
         let semaphores = set.body.semaphores.get_mut(indices.clone()).ok_or(Errno::EINVAL)?;
         if values.iter().any(|&value| value < 0) {
             return Err(Errno::ERANGE);
@@ -245,31 +271,29 @@ impl Libos {
         set.change_time = now;
         let changed: Vec<u16> = indices.map(|index| index as u16).collect();
         if let (Some(&first), Some(&last)) = (changed.first(), changed.last()) {
-            self.semaphores.clear_undo(id, first, last);
+            self.clear_undo(id, first, last);
         }
-        self.complete_semaphore_waiters(id, changed);
+        self.complete_semaphore_waiters(context, tasks, id, changed);
         Ok(())
     }
 
-    pub(crate) fn remove_semaphores(&mut self, id: IpcId) {
+    pub(crate) fn remove_semaphores(&mut self, context: &mut Context, tasks: &mut Tasks, id: IpcId) {
         let key = |index, exactly| WaitKey::Semaphore { set: id, index, exactly };
-        let waiters: Vec<TaskId> = self.wait_queues.tasks_in(key(0, None)..=key(u16::MAX, Some(i16::MAX))).collect();
+        let waiters: Vec<TaskId> = context.wait_queues.tasks_in(key(0, None)..=key(u16::MAX, Some(i16::MAX))).collect();
         for task in waiters {
-            self.finish_semaphore_wait(task, Err(Errno::EIDRM));
+            self.finish_semaphore_wait(context, tasks, task, Err(Errno::EIDRM));
         }
-        self.semaphores.total -= self.semaphores.sets.remove(id).map_or(0, |set| set.semaphores.len());
-        self.semaphores.clear_undo(id, 0, u16::MAX);
+        self.total -= self.sets.remove(id).map_or(0, |set| set.semaphores.len());
+        self.clear_undo(id, 0, u16::MAX);
     }
 
     /// Applies the `SEM_UNDO` adjustments of an exited process.
-    pub(crate) fn undo_semaphores(&mut self, pid: u32) {
+    pub(crate) fn undo_semaphores(&mut self, context: &mut Context, tasks: &mut Tasks, pid: u32) {
         let mut changed: BTreeMap<IpcId, Vec<u16>> = BTreeMap::new();
-        while let Some((&key @ (_, id, index), &delta)) =
-            self.semaphores.undo.range((pid, 0, 0)..(pid + 1, 0, 0)).next()
-        {
-            self.semaphores.undo.remove(&key);
-            self.semaphores.undo_by_set.remove(&(id, index, pid));
-            if let Ok(set) = self.semaphores.sets.get(id)
+        while let Some((&key @ (_, id, index), &delta)) = self.undo.range((pid, 0, 0)..(pid + 1, 0, 0)).next() {
+            self.undo.remove(&key);
+            self.undo_by_set.remove(&(id, index, pid));
+            if let Ok(set) = self.sets.get(id)
                 && delta != 0
             {
                 let semaphore = &mut set.body.semaphores[usize::from(index)];
@@ -278,7 +302,14 @@ impl Libos {
             }
         }
         for (id, indices) in changed {
-            self.complete_semaphore_waiters(id, indices);
+            self.complete_semaphore_waiters(context, tasks, id, indices);
         }
+    }
+
+    pub(crate) fn list_semaphore_sets(&mut self) -> String {
+        let sets = self.sets.iter();
+        let lines =
+            sets.map(|it| proc_line(it, &[it.body.semaphores.len() as u64], &[it.body.operation_time, it.change_time]));
+        proc_table("semid perms nsems uid gid cuid cgid otime ctime", lines)
     }
 }

@@ -6,8 +6,14 @@
 
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
+use crate::context::Context;
+use crate::credentials::Credentials;
+use crate::fs::FileSystem;
+use crate::ipc::proc::{proc_line, proc_table};
 use crate::ipc::sysv::{IpcId, IpcTable};
-use crate::kernel::Libos;
+use crate::vma::page_align_up;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 /// A bit in the mode of a removed segment.
@@ -24,34 +30,67 @@ pub(crate) struct Segment {
     pub(crate) last_pid: u32,
 }
 
-pub(crate) type Segments = IpcTable<Segment>;
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Segments {
+    pub(crate) table: IpcTable<Segment>,
+    by_object: BTreeMap<SharedMemoryId, IpcId>,
+}
 
-impl Libos {
+impl Segments {
     /// Removes the segment whose pages are being freed, if the object belongs to one.
     pub(crate) fn forget_segment_of(&mut self, object: SharedMemoryId) {
-        if let Some(id) = self.segment_ids.remove(&object) {
-            _ = self.shm_segments.remove(id);
+        if let Some(id) = self.by_object.remove(&object) {
+            _ = self.table.remove(id);
         }
     }
 
-    pub(crate) fn count_attachments(&self, segment: &Segment) -> u64 {
-        self.object_usage.attachments(segment.object)
+    pub(crate) fn count_attachments(&self, fs: &FileSystem, segment: &Segment) -> u64 {
+        fs.attachments(segment.object)
     }
 
-    /// Sets whether an object survives without a mapping.
-    pub(crate) fn set_object_persistent(&mut self, object: SharedMemoryId, is_persistent: bool) {
-        if let Some(object) = self.objects.get_mut(&object) {
-            object.is_file = is_persistent;
-        }
-    }
-
-    pub(crate) fn remove_segment(&mut self, id: IpcId, backend: &mut dyn Backend) -> Result<(), Errno> {
-        self.shm_segments.forget_key(id);
-        let segment = self.shm_segments.get(id)?;
+    pub(crate) fn remove_segment(
+        &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
+        id: IpcId,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        self.table.forget_key(id);
+        let segment = self.table.get(id)?;
         segment.permissions.mode |= SHM_DEST;
         let object = segment.body.object;
-        self.set_object_persistent(object, false);
-        self.release_object(object, backend);
+        fs.set_object_persistent(object, false);
+        fs.release_object(context, object, backend);
         Ok(())
+    }
+
+    /// Registers a new segment, whose object then outlives its mappings.
+    pub(crate) fn add_segment(
+        &mut self,
+        context: &Context,
+        fs: &mut FileSystem,
+        key: (i32, u32),
+        caller: &Credentials,
+        segment: Segment,
+    ) -> IpcId {
+        fs.set_object_persistent(segment.object, true);
+        let id = self.table.add(key, caller, context.wall_clock_seconds(), segment);
+        let previous = self.by_object.insert(segment.object, id);
+        assert_eq!(previous, None, "an object belongs to one segment");
+        id
+    }
+
+    /// Returns the segment whose memory is `object`.
+    pub(crate) fn segment_of(&self, object: SharedMemoryId) -> Option<IpcId> {
+        self.by_object.get(&object).copied()
+    }
+
+    pub(crate) fn list_segments(&mut self, fs: &FileSystem) -> String {
+        let lines = self.table.iter().map(|it| {
+            let Segment { size, attach_time, detach_time, creator_pid, last_pid, .. } = it.body;
+            let counts = [size, creator_pid.into(), last_pid.into(), self.count_attachments(fs, &it.body)];
+            proc_line(it, &counts, &[attach_time, detach_time, it.change_time, page_align_up(size), 0])
+        });
+        proc_table("shmid perms size cpid lpid nattch uid gid cuid cgid atime dtime ctime rss swap", lines)
     }
 }

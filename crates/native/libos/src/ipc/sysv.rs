@@ -4,10 +4,8 @@
 //!
 //! Source: sysvipc(7); `linux/ipc.h`, `asm-generic/ipcbuf.h`.
 
-use crate::abi::time::NS_PER_SECOND;
 use crate::abi::{Errno, abi_structs};
 use crate::credentials::Credentials;
-use crate::kernel::Libos;
 use crate::table::Table;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -192,13 +190,6 @@ impl<T> IpcTable<T> {
     /// Returns the result of `IPC_INFO`.
     pub(crate) fn highest_index(&self) -> u64 {
         self.objects.iter().last().map_or(0, |(index, _)| index.into())
-    }
-}
-
-impl Libos {
-    /// Returns the wall-clock time in seconds.
-    pub(crate) fn ipc_time(&self) -> u64 {
-        self.wall_clock() / NS_PER_SECOND
     }
 }
 

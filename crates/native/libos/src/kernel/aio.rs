@@ -62,7 +62,7 @@ pub(crate) fn ring_bytes(size: u32) -> u64 {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Context {
+struct AioContext {
     size: u32,
     /// The index of the next event. The copy in guest memory is not trusted.
     tail: u32,
@@ -70,7 +70,7 @@ struct Context {
     in_flight: u32,
 }
 
-impl Context {
+impl AioContext {
     fn slots(self) -> u32 {
         ((ring_bytes(self.size) - HEADER_BYTES) / EVENT_BYTES) as u32
     }
@@ -140,7 +140,7 @@ struct Poll {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct AioContexts {
-    contexts: BTreeMap<ContextId, Context>,
+    contexts: BTreeMap<ContextId, AioContext>,
     /// The sum of their sizes.
     total_size: usize,
     /// Completions by the volume and the commit that they wait for.
@@ -153,11 +153,11 @@ pub(crate) struct AioContexts {
 }
 
 impl AioContexts {
-    fn get(&self, id: ContextId) -> Result<Context, Errno> {
+    fn get(&self, id: ContextId) -> Result<AioContext, Errno> {
         self.contexts.get(&id).copied().ok_or(Errno::EINVAL)
     }
 
-    fn of_space(&self, space: AddressSpaceId) -> impl Iterator<Item = (&ContextId, &Context)> {
+    fn of_space(&self, space: AddressSpaceId) -> impl Iterator<Item = (&ContextId, &AioContext)> {
         self.contexts.range((space, 0)..=(space, u64::MAX))
     }
 
@@ -200,7 +200,7 @@ impl Libos {
         if self.aio.total_size + size as usize > MAX_REQUESTS {
             return Err(Errno::EAGAIN);
         }
-        let context = Context { size, tail: 0, in_flight: 0 };
+        let context = AioContext { size, tail: 0, in_flight: 0 };
         let header = RingHeader {
             id: 0,
             slots: context.slots(),
@@ -211,7 +211,7 @@ impl Libos {
             incompatible_features: 0,
             header_bytes: HEADER_BYTES as u32,
         };
-        if self.write_memory(id.0, id.1, header.as_bytes(), backend) < HEADER_BYTES {
+        if self.memory.write_memory(&self.fs, id.0, id.1, header.as_bytes(), backend) < HEADER_BYTES {
             return Err(Errno::ENOMEM);
         }
         self.aio.total_size += size as usize;
@@ -224,7 +224,7 @@ impl Libos {
         let context = self.aio.contexts.remove(&id).ok_or(Errno::EINVAL)?;
         assert_eq!(context.in_flight, 0, "no request outlives its context");
         self.aio.total_size -= context.size as usize;
-        self.wake_all(WaitKey::Aio(id.0, id.1));
+        self.context.wake_all(WaitKey::Aio(id.0, id.1));
         Ok(ring_bytes(context.size))
     }
 
@@ -247,7 +247,13 @@ impl Libos {
     pub(crate) fn aio_ring(&self, id: ContextId, backend: &mut dyn Backend) -> Result<RingState, Errno> {
         let context = self.aio.get(id)?;
         let slots = context.slots();
-        let head = self.read_memory(id.0, id.1 + offset_of!(RingHeader, head) as u64, size_of::<u32>() as u64, backend);
+        let head = self.memory.read_memory(
+            &self.fs,
+            id.0,
+            id.1 + offset_of!(RingHeader, head) as u64,
+            size_of::<u32>() as u64,
+            backend,
+        );
         let head = u32::from_ne_bytes(head.try_into().map_err(|_| Errno::EINVAL)?) % slots;
         let event_count = (context.tail + slots - head) % slots;
         Ok(RingState { addr: id.1, slots, head, event_count, in_flight: context.in_flight })
@@ -260,7 +266,7 @@ impl Libos {
         volume: Option<usize>,
         backend: &mut dyn Backend,
     ) {
-        let Some(commit) = volume.and_then(|volume| Some((volume, self.request_commit(volume)?))) else {
+        let Some(commit) = volume.and_then(|volume| Some((volume, self.fs.request_commit(volume)?))) else {
             return self.publish_aio_event(completion, backend);
         };
         self.begin_aio_wait(completion);
@@ -270,7 +276,7 @@ impl Libos {
     /// Publishes the events whose commits have finished.
     pub(crate) fn complete_durable_requests(&mut self, backend: &mut dyn Backend) {
         for (volume, commit) in self.aio.awaiting_commit.keys().copied().collect::<Vec<_>>() {
-            let Some(result) = self.disks.list[volume].commit_result(commit) else { continue };
+            let Some(result) = self.fs.commit_result(volume, commit) else { continue };
             for mut completion in self.aio.awaiting_commit.remove(&(volume, commit)).unwrap_or_default() {
                 if let Err(errno) = result {
                     completion.event.result = -i64::from(errno.0);
@@ -297,7 +303,7 @@ impl Libos {
         }
         let key = key.ok_or(Errno::EINVAL)?;
         self.begin_aio_wait(completion);
-        self.files.add_ref(file);
+        self.fs.hold_file(file);
         self.aio.last_poll += 1;
         let request_addr = completion.event.request_addr;
         let id = PollId { context: completion.context, request_addr, sequence: self.aio.last_poll };
@@ -309,11 +315,13 @@ impl Libos {
     /// Publishes the events of the polls whose files have become ready.
     #[inline]
     pub(crate) fn complete_aio_polls(&mut self, backend: &mut dyn Backend) {
+        self.handle_events();
         while let Some(id) = self.aio.woken_polls.pop_first() {
             let poll = self.aio.polls[&id];
             let ready = self.poll_events(poll.file).0.0 & poll.events;
             if ready != 0 {
                 self.end_aio_poll(id, ready, backend);
+                self.handle_events();
             }
         }
     }
@@ -343,7 +351,7 @@ impl Libos {
 
     fn begin_aio_wait(&mut self, completion: Completion) {
         if let Some(file) = completion.eventfd {
-            self.files.add_ref(file);
+            self.fs.hold_file(file);
         }
         self.aio.contexts.get_mut(&completion.context).expect("a request has a context").in_flight += 1;
     }
@@ -363,13 +371,34 @@ impl Libos {
         context.tail = (context.tail + 1) % context.slots();
         let tail = context.tail;
         // A program that has unmapped its ring loses the event.
-        self.write_memory(space, event_addr, event.as_bytes(), backend);
-        self.write_memory(space, addr + offset_of!(RingHeader, tail) as u64, tail.as_bytes(), backend);
-        self.wake_all(WaitKey::Aio(space, addr));
+        self.memory.write_memory(&self.fs, space, event_addr, event.as_bytes(), backend);
+        self.memory.write_memory(&self.fs, space, addr + offset_of!(RingHeader, tail) as u64, tail.as_bytes(), backend);
+        self.context.wake_all(WaitKey::Aio(space, addr));
         if let Some(kind @ FileKind::EventFd(_)) =
-            eventfd.and_then(|file| self.files.get(file)).map(|file| file.kind.clone())
+            eventfd.and_then(|file| self.fs.file(file)).map(|file| file.kind.clone())
         {
             self.write_stream(&kind, 0, &1u64.to_ne_bytes());
         }
+    }
+
+    /// Drops a process's use of an address space. The space and its AIO contexts end with the last one.
+    pub(crate) fn leave_space(&mut self, id: AddressSpaceId, backend: &mut dyn Backend) {
+        self.memory.release_space(&mut self.context, &mut self.fs, id, backend);
+        if self.memory.space(id).is_none() {
+            self.drop_aio_contexts(id, backend);
+        }
+    }
+
+    /// Returns an empty address space for `execve`, in place of `id`.
+    pub(crate) fn renew_space(
+        &mut self,
+        id: AddressSpaceId,
+        backend: &mut dyn Backend,
+    ) -> Result<AddressSpaceId, Errno> {
+        let new = self.memory.replace_space(&mut self.context, &mut self.fs, id, backend)?;
+        if new == id {
+            self.drop_aio_contexts(id, backend);
+        }
+        Ok(new)
     }
 }

@@ -17,7 +17,7 @@ use crate::syscall::EXEC_PSEUDO_SYSCALL;
 use crate::syscall::task::agent_exec::AgentTask;
 use crate::table::Key;
 use crate::task::descriptors::Fd;
-use crate::task::signal::{self, MAX_SIGNAL, SIGHUP, SigInfo};
+use crate::task::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
 use crate::task::start_error::StartError;
 use crate::tty::terminal::WindowSize;
 use crate::wait_queue::{Readiness, WaitKey};
@@ -101,7 +101,7 @@ impl Libos {
     }
 
     fn send_response(&mut self, id: u64, response: &AgentResponse) {
-        self.outputs.push_back(response_output(id, response));
+        self.context.outputs.push_back(response_output(id, response));
     }
 
     fn reject_session(&mut self, id: u64) {
@@ -116,7 +116,7 @@ impl Libos {
             }
             AgentRequest::Log { follow, container } => self.open_log_session(id, follow, container),
             AgentRequest::Unsupported => {
-                let features = self.report.features();
+                let features = self.report().features();
                 self.send_response(id, &AgentResponse::Unsupported(features));
             }
             AgentRequest::Detach => {
@@ -133,23 +133,25 @@ impl Libos {
                     self.detach_session(id);
                 }
             }
-            AgentRequest::CloseConsoleInput => self.close_console_input(),
+            AgentRequest::CloseConsoleInput => self.terminals.close_console_input(&mut self.context),
             AgentRequest::Signal(number) if (1..=MAX_SIGNAL).contains(&number) => {
                 let pid = self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid);
-                signal::send_to_process(self, pid, SigInfo::kernel(number));
+                self.tasks.send_to_process(&mut self.context, pid, SigInfo::kernel(number));
             }
             AgentRequest::SignalContainer { container, signal: number @ 1..=MAX_SIGNAL } => {
-                self.signal_container(container, number)
+                self.containers.signal_container(&mut self.context, &mut self.tasks, container, number)
             }
             AgentRequest::Signal(_) | AgentRequest::SignalContainer { .. } => {}
             AgentRequest::Container { container, action, timeout_ns } => {
-                self.control_container(container, action, timeout_ns)
+                self.containers.control_container(&mut self.context, &mut self.tasks, container, action, timeout_ns)
             }
-            AgentRequest::Shutdown { timeout_ns } => self.shut_containers_down(Some(timeout_ns)),
+            AgentRequest::Shutdown { timeout_ns } => {
+                self.containers.shut_containers_down(&mut self.context, &mut self.tasks, Some(timeout_ns))
+            }
             AgentRequest::Resize(size) => self.resize_session(id, size),
             AgentRequest::Ack(bytes) => {
                 for log in &mut self.exec_agent.logs {
-                    log.acknowledge(id, bytes, &mut self.outputs);
+                    log.acknowledge(id, bytes, &mut self.context.outputs);
                 }
                 let Some(session) = self.exec_agent.sessions.get_mut(&id) else { return };
                 session.output_credit = session.output_credit.saturating_add(bytes).min(OUTPUT_WINDOW);
@@ -187,7 +189,7 @@ impl Libos {
             return self.reject_session(id);
         }
         match logs.get_mut(container.map_or(0, |container| container.saturating_add(1))) {
-            Some(log) => log.add_reader(id, follows, &mut self.outputs),
+            Some(log) => log.add_reader(id, follows, &mut self.context.outputs),
             None => self.send_response(id, &AgentResponse::Rejected("the container has no log of its own".into())),
         }
     }
@@ -197,7 +199,12 @@ impl Libos {
             exec.spec.terminal = exec.spec.terminal.and(Some(size));
         }
         if let Some(terminal) = self.exec_agent.sessions.get(&id).and_then(|session| session.terminal) {
-            self.resize_terminal(terminal, WindowSize { rows: size.rows, columns: size.columns, pixels: [0; 2] });
+            self.terminals.resize_terminal(
+                &mut self.context,
+                &mut self.tasks,
+                terminal,
+                WindowSize { rows: size.rows, columns: size.columns, pixels: [0; 2] },
+            );
         }
     }
 
@@ -208,7 +215,7 @@ impl Libos {
         let pid = session.pid;
         self.close_session(id);
         if pid != 0 {
-            signal::send_to_process(self, pid, SigInfo::kernel(SIGHUP));
+            self.tasks.send_to_process(&mut self.context, pid, SigInfo::kernel(SIGHUP));
         }
     }
 
@@ -216,11 +223,16 @@ impl Libos {
         let Some(session) = self.exec_agent.sessions.remove(&id) else { return };
         for (fd_number, pipe) in session.pipes.into_iter().enumerate() {
             if let Some(pipe) = pipe {
-                self.close_pipe(pipe, fd_number != 0, fd_number == 0);
+                self.fs.close_pipe(&mut self.context, pipe, fd_number != 0, fd_number == 0);
             }
         }
         if let Some(terminal) = session.terminal {
-            self.close_terminal(TerminalEnd::master(terminal));
+            self.terminals.close_terminal(
+                &mut self.context,
+                &mut self.tasks,
+                &mut self.fs,
+                TerminalEnd::master(terminal),
+            );
         }
     }
 
@@ -241,7 +253,7 @@ impl Libos {
         let is_at_end = session.stdin_closed && input.is_empty();
         session.input = input;
         if let Some(pipe) = session.pipes[0].take_if(|_| is_at_end) {
-            self.close_pipe(pipe, false, true);
+            self.fs.close_pipe(&mut self.context, pipe, false, true);
         }
         if written > 0 {
             self.send_response(id, &AgentResponse::Ack(written as u64));
@@ -252,21 +264,21 @@ impl Libos {
 
     /// Returns whether the program of a session has written anything that was not sent yet.
     fn has_unsent_output(&self, session: &Session) -> bool {
-        let terminal = session.terminal.and_then(|id| self.terminals.get(id));
+        let terminal = session.terminal.and_then(|id| self.terminals.find_terminal(id));
         terminal.is_some_and(|terminal| !terminal.output.is_empty())
-            || session.pipes[1..].iter().flatten().any(|&pipe| self.pipe_len(pipe) > 0)
+            || session.pipes[1..].iter().flatten().any(|&pipe| self.fs.pipe_len(pipe) > 0)
     }
 
     /// Takes up to `max` bytes of a program's output, where `max` is not 0.
     fn take_session_output(&mut self, id: u64, max: usize) -> Option<(OutputStream, Vec<u8>)> {
         let session = self.exec_agent.sessions.get(&id)?;
         if let Some(terminal) = session.terminal {
-            let bytes = self.terminals.get_mut(terminal)?.take_output(max)?;
-            self.notify(WaitKey::Terminal(terminal), Readiness::OUT);
+            let bytes = self.terminals.terminal(terminal).ok()?.take_output(max)?;
+            self.context.notify(WaitKey::Terminal(terminal), Readiness::OUT);
             return Some((OutputStream::Stdout, bytes));
         }
         let (stream, pipe) = match session.pipes {
-            [_, Some(pipe), _] if self.pipe_len(pipe) > 0 => (OutputStream::Stdout, pipe),
+            [_, Some(pipe), _] if self.fs.pipe_len(pipe) > 0 => (OutputStream::Stdout, pipe),
             [_, _, pipe] => (OutputStream::Stderr, pipe?),
         };
         Some((stream, self.read_pipe(pipe, max).ok()??))
@@ -319,7 +331,7 @@ impl Libos {
     #[must_use]
     pub fn recent_output(&self) -> Vec<u8> {
         let mut saved = self.exec_agent.logs[0].output().save();
-        for (log, container) in self.exec_agent.logs[1..].iter().zip(&self.config.containers) {
+        for (log, container) in self.exec_agent.logs[1..].iter().zip(&self.context.config.containers) {
             saved.extend(log.output().save_as(&container.name));
         }
         saved
@@ -327,9 +339,9 @@ impl Libos {
 
     /// Adds to the log of a container with a name, or else to that of the workload.
     pub(crate) fn append_log(&mut self, container: Option<usize>, stream: OutputStream, bytes: &[u8]) {
-        let time_ns = self.wall_clock();
+        let time_ns = self.context.wall_clock();
         if let Some(log) = self.exec_agent.logs.get_mut(container.map_or(0, |container| container + 1)) {
-            log.append(stream, time_ns, bytes, &mut self.outputs);
+            log.append(stream, time_ns, bytes, &mut self.context.outputs);
         }
     }
 
@@ -338,7 +350,7 @@ impl Libos {
         while let Some(exec) = self.exec_agent.pending_execs.pop_front() {
             let id = exec.session;
             let name = String::from_utf8_lossy(exec.spec.args.first().map_or(&b""[..], Vec::as_slice)).into_owned();
-            if !self.containers.list.get(exec.spec.container).is_some_and(|container| container.is_running()) {
+            if !self.containers.is_container_running(exec.spec.container) {
                 self.send_response(id, &AgentResponse::Rejected("the container is not running".into()));
                 self.close_session(id);
             } else if let Err(errno) = self.spawn_exec(exec, backend) {
@@ -367,24 +379,27 @@ impl Libos {
         backend: &mut dyn Backend,
     ) -> Result<u32, Errno> {
         let container = spec.container;
-        let user = match self.containers.list[container].user.clone() {
+        let user = match self.containers.user_of(container).cloned() {
             Some(user) if spec.user.is_empty() => user,
-            None if spec.user.is_empty() => {
-                self.lookup_user(container, &self.config.containers[container].user.clone(), backend)?
-            }
-            _ => self.lookup_user(container, &spec.user, backend)?,
+            None if spec.user.is_empty() => self.fs.lookup_user(
+                &self.context,
+                container,
+                &self.context.config.containers[container].user.clone(),
+                backend,
+            )?,
+            _ => self.fs.lookup_user(&self.context, container, &spec.user, backend)?,
         };
-        let config = &self.config.containers[container];
+        let config = &self.context.config.containers[container];
         let credentials = if transfers_files { user.unrestricted_credentials() } else { user.credentials(config) };
         let directory = if spec.directory.is_empty() { &config.working_dir } else { &spec.directory };
-        let directory = self.vfs.find_directory(container, directory)?;
+        let directory = self.fs.vfs().find_directory(container, directory)?;
         let mut env = config.env.clone();
         let name = |entry: &[u8]| entry.split(|&byte| byte == b'=').next().unwrap_or(&[]).to_vec();
         env.retain(|old| !spec.env.iter().any(|new| name(new) == name(old)));
         env.extend(spec.env);
         user.add_default_home(&mut env);
-        let space = self.create_space(None, backend)?;
-        let pid = self.allocate_pid(container);
+        let space = self.memory.create_space(&mut self.fs, None, backend)?;
+        let pid = self.containers.allocate_pid(&self.tasks, container);
         self.add_process(pid, space, directory, credentials, Some(EXEC_PSEUDO_SYSCALL));
         let work =
             if transfers_files { AgentTask::ServeFiles(Default::default()) } else { AgentTask::Load(spec.args, env) };
@@ -394,21 +409,28 @@ impl Libos {
 
     /// Creates the controlling terminal of a session, and opens it as stdin, stdout and stderr.
     fn create_session_terminal(&mut self, id: u64, pid: u32, size: TerminalSize) -> Result<(), Errno> {
-        let number = self.create_pty(pid)?;
+        let number = self.terminals.create_pty(&self.context, &self.tasks, &mut self.fs, pid)?;
         if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
             session.pid = pid;
             session.terminal = Some(number);
         }
         self.resize_session(id, size);
-        let node = Node::File(self.terminal(number)?.ino, INTERNAL_MOUNT);
+        let node = Node::File(self.terminals.terminal(number)?.ino, INTERNAL_MOUNT);
         let kind = FileKind::Terminal(TerminalEnd::slave(number));
-        let file = self.open_file(kind, O_RDWR, Some(node), crate::tty::pty::path(number))?;
-        self.files.add_ref(file);
-        self.files.add_ref(file);
-        if let Some(process) = self.processes.get_mut(&pid) {
+        let file = self.fs.open_file(
+            &mut self.context,
+            &self.tasks,
+            kind,
+            O_RDWR,
+            Some(node),
+            crate::tty::pty::path(number),
+        )?;
+        self.fs.hold_file(file);
+        self.fs.hold_file(file);
+        if let Some(process) = self.tasks.process_mut(pid) {
             process.fds = [Fd { file, close_on_exec: false }; 3].into_iter().collect();
         }
-        let terminal = self.terminal(number)?;
+        let terminal = self.terminals.terminal(number)?;
         terminal.is_locked = false;
         terminal.open_count = Some(1);
         terminal.session = pid;
@@ -421,23 +443,18 @@ impl Libos {
     /// Creates the stdin, stdout and stderr pipes of a session.
     fn create_session_pipes(&mut self, id: u64, pid: u32) -> Result<(), Errno> {
         for fd_number in 0..3 {
-            let pipe = self.new_pipe()?;
-            if let Some(pipe) = self.pipes.get_mut(pipe) {
-                pipe.readers = 1;
-                pipe.writers = 1;
-                pipe.exec_session = Some((id, fd_number == 0));
-            }
+            let pipe = self.fs.new_session_pipe(&self.tasks, id, fd_number == 0)?;
             let path = format!("pipe:[{}]", pipe.index() + 1).into_bytes();
             let (kind, flags) = match fd_number {
                 0 => (FileKind::PipeReader(pipe), 0),
                 _ => (FileKind::PipeWriter(pipe), O_WRONLY),
             };
-            let file = self.open_file(kind, flags, None, path)?;
+            let file = self.fs.open_file(&mut self.context, &self.tasks, kind, flags, None, path)?;
             if let Some(session) = self.exec_agent.sessions.get_mut(&id) {
                 session.pid = pid;
                 session.pipes[fd_number] = Some(pipe);
             }
-            if let Some(process) = self.processes.get_mut(&pid) {
+            if let Some(process) = self.tasks.process_mut(pid) {
                 process.fds.replace(fd_number, Some(Fd { file, close_on_exec: false }));
             }
         }

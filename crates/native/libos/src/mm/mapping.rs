@@ -2,30 +2,35 @@
 
 use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{AddressSpaceId, Backend, MapChange};
-use crate::kernel::Libos;
+use crate::context::Context;
+use crate::fs::FileSystem;
+use crate::ids::{Ino, ProgramHandle};
+use crate::mm::Memory;
 use crate::mm::address_space::{AddressSpace, MAX_STACK_BYTES, READ_WRITE, STACK_END, STACK_GUARD_BYTES};
+use crate::task::Tasks;
 use crate::vma::{Backing, PAGE, Vma, VmaFlags, VmaName};
 use alloc::vec::Vec;
 use core::ops::Range;
 
-impl Libos {
-    fn space_mut(&mut self, id: AddressSpaceId) -> Result<&mut AddressSpace, Errno> {
+impl Memory {
+    pub(crate) fn space_mut(&mut self, id: AddressSpaceId) -> Result<&mut AddressSpace, Errno> {
         self.spaces.get_mut(&id).ok_or(Errno::ESRCH)
     }
 
     /// Creates an address space, which is a copy of `parent` or else empty.
     pub(crate) fn create_space(
         &mut self,
+        fs: &mut FileSystem,
         parent: Option<AddressSpaceId>,
         backend: &mut dyn Backend,
     ) -> Result<AddressSpaceId, Errno> {
-        let mut unused = (self.next_space..=u32::MAX).chain(1..).map(AddressSpaceId);
+        let mut unused = (self.next_space.max(1)..=u32::MAX).chain(1..).map(AddressSpaceId);
         let id = unused.find(|id| !self.spaces.contains_key(id)).ok_or(Errno::ENOMEM)?;
         backend.create_space(id, parent).map_err(|_| Errno::ENOMEM)?;
-        self.next_space = id.0.wrapping_add(1).max(1);
+        self.next_space = id.0.wrapping_add(1);
         let copy = parent.and_then(|parent| self.spaces.get(&parent)).cloned().unwrap_or_default();
         for (range, vma) in copy.vmas.iter() {
-            self.acquire_vma(&range, vma);
+            fs.acquire_vma(&range, vma);
         }
         self.spaces.insert(
             id,
@@ -42,22 +47,24 @@ impl Libos {
     /// Creates the address space of a child of `fork`.
     pub(crate) fn fork_space(
         &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
         parent: AddressSpaceId,
         backend: &mut dyn Backend,
     ) -> Result<AddressSpaceId, Errno> {
-        let id = self.create_space(Some(parent), backend)?;
+        let id = self.create_space(fs, Some(parent), backend)?;
         let affected = VmaFlags::LOCKED | VmaFlags::DONT_COPY | VmaFlags::WIPE_ON_FORK;
         let special = self.space_mut(id)?.vmas.iter().filter(|(_, vma)| vma.flags.intersects(affected));
         for (range, vma) in special.map(|(range, vma)| (range, *vma)).collect::<Vec<_>>() {
             self.space_mut(id)?.update(range.clone(), |vma| vma.flags -= VmaFlags::LOCKED);
             let result = match vma.flags - VmaFlags::LOCKED {
-                flags if flags.contains(VmaFlags::DONT_COPY) => self.unmap(id, range, backend),
+                flags if flags.contains(VmaFlags::DONT_COPY) => self.unmap(context, fs, id, range, backend),
                 flags if flags.contains(VmaFlags::WIPE_ON_FORK) => {
-                    self.install_vma(id, range, Vma { flags, ..vma }, backend)
+                    self.install_vma(context, fs, id, range, Vma { flags, ..vma }, backend)
                 }
                 _ => Ok(()),
             };
-            result.inspect_err(|_| self.release_space(id, backend))?;
+            result.inspect_err(|_| self.release_space(context, fs, id, backend))?;
         }
         Ok(id)
     }
@@ -71,27 +78,33 @@ impl Libos {
     }
 
     /// Removes a process from the users of an address space, and destroys the space after the last.
-    pub(crate) fn release_space(&mut self, id: AddressSpaceId, backend: &mut dyn Backend) {
+    pub(crate) fn release_space(
+        &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
+        id: AddressSpaceId,
+        backend: &mut dyn Backend,
+    ) {
         if let Some(space) = self.spaces.get_mut(&id).filter(|space| space.extra_users > 0) {
             space.extra_users -= 1;
         } else if let Some(space) = self.spaces.remove(&id) {
             backend.drop_space(id);
-            self.drop_aio_contexts(id, backend);
-            self.release_vmas(space.vmas.iter().map(|(range, vma)| (range, *vma)), backend);
+            fs.release_vmas(context, space.vmas.iter().map(|(range, vma)| (range, *vma)), backend);
         }
     }
 
     /// Returns an empty address space for `execve`: `id` itself, unless another process shares it.
     pub(crate) fn replace_space(
         &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
         id: AddressSpaceId,
         backend: &mut dyn Backend,
     ) -> Result<AddressSpaceId, Errno> {
         if self.space_mut(id)?.extra_users > 0 {
-            return self.create_space(None, backend).inspect(|_| self.release_space(id, backend));
+            return self.create_space(fs, None, backend).inspect(|_| self.release_space(context, fs, id, backend));
         }
-        self.unmap(id, USER_ADDRESSES, backend)?;
-        self.drop_aio_contexts(id, backend);
+        self.unmap(context, fs, id, USER_ADDRESSES, backend)?;
         *self.space_mut(id)? = AddressSpace::default();
         Ok(id)
     }
@@ -99,6 +112,8 @@ impl Libos {
     /// Installs a mapping, replacing any that overlap.
     pub(crate) fn install_vma(
         &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
         id: AddressSpaceId,
         range: Range<u64>,
         vma: Vma,
@@ -118,19 +133,21 @@ impl Libos {
             Backing::BeyondEof => MapChange::Unmap { start, len },
         };
         backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
-        self.track_mapping(&vma, backend);
-        self.acquire_vma(&range, &vma);
+        fs.track_mapping(&vma, backend);
+        fs.acquire_vma(&range, &vma);
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());
         space.vmas.insert(range.clone(), vma);
         space.update_gaps(&range);
         space.merge_adjacent(range);
-        self.release_vmas(replaced.into_iter(), backend);
+        fs.release_vmas(context, replaced.into_iter(), backend);
         Ok(())
     }
 
     pub(crate) fn unmap(
         &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
         id: AddressSpaceId,
         range: Range<u64>,
         backend: &mut dyn Backend,
@@ -141,40 +158,9 @@ impl Libos {
             backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
             let removed = space.vmas.remove(range.clone());
             space.update_gaps(&range);
-            self.release_vmas(removed.into_iter(), backend);
+            fs.release_vmas(context, removed.into_iter(), backend);
         }
         Ok(())
-    }
-
-    /// Counts a new mapping among the users of its file and of its object.
-    fn acquire_vma(&mut self, range: &Range<u64>, vma: &Vma) {
-        let pages = (range.end - range.start) / PAGE;
-        if let Some((ino, _)) = vma.file {
-            self.vfs.usage.add_mapping(ino, vma, pages);
-        }
-        if let Backing::Shared(object, offset) = vma.backing {
-            self.object_usage.add_mapping(object, offset, pages);
-        }
-    }
-
-    /// Frees what only the removed mappings have used. Stores cannot be observed, so a file that could be written
-    /// counts as modified.
-    fn release_vmas(&mut self, removed: impl Iterator<Item = (Range<u64>, Vma)>, backend: &mut dyn Backend) {
-        for (range, vma) in removed {
-            let pages = (range.end - range.start) / PAGE;
-            if let Some(ino) = vma.written_file() {
-                self.vfs.touch(ino, self.wall_clock());
-            }
-            if let Some((ino, _)) = vma.file {
-                self.vfs.usage.remove_mapping(ino, &vma, pages);
-                self.vfs.queue_if_orphaned(ino);
-            }
-            if let Backing::Shared(object, offset) = vma.backing {
-                self.object_usage.remove_mapping(object, offset, pages);
-                self.release_object(object, backend);
-            }
-        }
-        self.reap_orphans(backend);
     }
 
     /// Maps the main thread's stack down to `limit` bytes below its end, unless it is already that large.
@@ -182,6 +168,8 @@ impl Libos {
     /// The pages are allocated when they are used. Mapping them in advance spares the faults that would grow the stack.
     pub(crate) fn grow_main_stack(
         &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
         id: AddressSpaceId,
         limit: u64,
         backend: &mut dyn Backend,
@@ -197,6 +185,8 @@ impl Libos {
         let protection = space.vmas.get(end).map_or(READ_WRITE, |(_, vma)| vma.protection);
         space.stack_start = start;
         self.install_vma(
+            context,
+            fs,
             id,
             start..end,
             Vma { flags: VmaFlags::GROWS_DOWN, ..Vma::private(protection, VmaName::Stack) },
@@ -206,7 +196,15 @@ impl Libos {
 
     /// Extends the `MAP_GROWSDOWN` mapping above `addr` to it, if that leaves a guard gap and the mapping stays within
     /// `limit` bytes. Returns whether it did.
-    pub(crate) fn grow_down(&mut self, id: AddressSpaceId, addr: u64, limit: u64, backend: &mut dyn Backend) -> bool {
+    pub(crate) fn grow_down(
+        &mut self,
+        context: &mut Context,
+        fs: &mut FileSystem,
+        id: AddressSpaceId,
+        addr: u64,
+        limit: u64,
+        backend: &mut dyn Backend,
+    ) -> bool {
         let (start, Some(space)) = (addr / PAGE * PAGE, self.spaces.get(&id)) else { return false };
         let Some((above, &vma)) = space.vmas.overlapping(start..u64::MAX).next() else { return false };
         let below = space.vmas.overlapping(start.saturating_sub(STACK_GUARD_BYTES)..start).next_back();
@@ -215,39 +213,93 @@ impl Libos {
             && space.is_user_range(start, above.start - start)
             && above.end - start <= limit.min(MAX_STACK_BYTES)
             && below.is_none_or(|(_, below)| !below.protection.read || below.flags.contains(VmaFlags::GROWS_DOWN))
-            && self.install_vma(id, start..above.start, vma, backend).is_ok()
+            && self.install_vma(context, fs, id, start..above.start, vma, backend).is_ok()
     }
 
-    /// Returns the names of the files from which an address space has code, without their directories.
-    pub fn code_file_names(&self, id: AddressSpaceId) -> impl Iterator<Item = Vec<u8>> {
+    /// See [`crate::Libos::code_file_names`].
+    pub(crate) fn code_file_names(&self, fs: &FileSystem, id: AddressSpaceId) -> impl Iterator<Item = Vec<u8>> {
         let vmas = self.spaces.get(&id).into_iter().flat_map(|space| space.vmas.iter());
         let files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
-        files.filter_map(|(ino, _)| self.vfs.newest_name(ino)).map(|(_, name)| name)
+        files.filter_map(|(ino, _)| fs.vfs().newest_name(ino)).map(|(_, name)| name)
     }
 
-    /// Returns whether `range` lies in one executable mapping of anonymous memory, or of a file without a name.
-    #[must_use]
-    pub fn is_generated_code(&self, id: AddressSpaceId, range: Range<u64>) -> bool {
+    /// See [`crate::Libos::is_generated_code`].
+    pub(crate) fn is_generated_code(&self, fs: &FileSystem, id: AddressSpaceId, range: Range<u64>) -> bool {
         let Some((mapped, vma)) = self.spaces.get(&id).and_then(|space| space.vmas.get(range.start)) else {
             return false;
         };
-        let has_name = vma.file.is_some_and(|(ino, _)| self.vfs.get(ino).is_ok_and(|inode| inode.nlink > 0));
+        let has_name = vma.file.is_some_and(|(ino, _)| fs.vfs().get(ino).is_ok_and(|inode| inode.nlink > 0));
         vma.protection.execute && range.end <= mapped.end && !has_name
     }
 
     /// Reads the readable bytes at the start of a range of any address space, as far as they are in memory.
-    pub(crate) fn read_memory(&self, id: AddressSpaceId, addr: u64, max: u64, backend: &mut dyn Backend) -> Vec<u8> {
-        let len = self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, max, false));
-        let len = self.paged_in_len(id, addr..addr + len);
+    pub(crate) fn read_memory(
+        &self,
+        fs: &FileSystem,
+        id: AddressSpaceId,
+        addr: u64,
+        max: u64,
+        backend: &mut dyn Backend,
+    ) -> Vec<u8> {
+        let len = self.spaces.get(&id).map_or(0, |space| space.accessible_len(fs.objects(), addr, max, false));
+        let len = self.paged_in_len(fs, id, addr..addr + len);
         let mut bytes = alloc::vec![0; len as usize];
         if backend.read(id, addr, &mut bytes).is_ok() { bytes } else { Vec::new() }
     }
 
     /// Writes as many of `bytes` as the mappings of any address space allow, and returns their number.
-    pub(crate) fn write_memory(&self, id: AddressSpaceId, addr: u64, bytes: &[u8], backend: &mut dyn Backend) -> u64 {
+    pub(crate) fn write_memory(
+        &self,
+        fs: &FileSystem,
+        id: AddressSpaceId,
+        addr: u64,
+        bytes: &[u8],
+        backend: &mut dyn Backend,
+    ) -> u64 {
         let len =
-            self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, bytes.len() as u64, true));
-        let len = self.paged_in_len(id, addr..addr + len);
+            self.spaces.get(&id).map_or(0, |space| space.accessible_len(fs.objects(), addr, bytes.len() as u64, true));
+        let len = self.paged_in_len(fs, id, addr..addr + len);
         backend.write(id, addr, &bytes[..len as usize]).map_or(0, |()| len)
+    }
+
+    /// Reads `/proc/PID/mem`. Unlike Linux, it respects the protection of pages.
+    pub(crate) fn read_process_memory(
+        &self,
+        tasks: &Tasks,
+        fs: &FileSystem,
+        program: ProgramHandle,
+        addr: u64,
+        to: &mut [u8],
+        backend: &mut dyn Backend,
+    ) -> Result<usize, Errno> {
+        let Some(space) = tasks.space_of(program) else { return Ok(0) };
+        let bytes = self.read_memory(fs, space, addr, to.len() as u64, backend);
+        to[..bytes.len()].copy_from_slice(&bytes);
+        if bytes.is_empty() { Err(Errno::EIO) } else { Ok(bytes.len()) }
+    }
+
+    /// Writes `/proc/PID/mem`, as a kernel with `proc_mem.force_override=never` does.
+    pub(crate) fn write_process_memory(
+        &self,
+        tasks: &Tasks,
+        fs: &FileSystem,
+        program: ProgramHandle,
+        addr: u64,
+        bytes: &[u8],
+        backend: &mut dyn Backend,
+    ) -> Result<u64, Errno> {
+        let Some(space) = tasks.space_of(program) else { return Ok(0) };
+        Some(self.write_memory(fs, space, addr, bytes, backend)).filter(|&written| written > 0).ok_or(Errno::EIO)
+    }
+
+    #[inline]
+    pub(crate) fn space(&self, id: AddressSpaceId) -> Option<&AddressSpace> {
+        self.spaces.get(&id)
+    }
+
+    /// Chooses the address at which `space` maps `len` bytes of a library.
+    pub(crate) fn choose_library_address(&mut self, space: AddressSpaceId, ino: Ino, len: u64) -> Result<u64, Errno> {
+        let space = self.spaces.get(&space).ok_or(Errno::ESRCH)?;
+        self.libraries.choose(space, ino, len).ok_or(Errno::ENOMEM)
     }
 }

@@ -8,8 +8,11 @@
 
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::{AddressSpaceId, TaskId};
-use crate::kernel::Libos;
-use crate::vma::PAGE;
+use crate::context::Context;
+use crate::fs::FileSystem;
+use crate::mm::Memory;
+use crate::task::Tasks;
+use crate::vma::{PAGE, Vma};
 use alloc::string::String;
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
@@ -48,13 +51,12 @@ pub(crate) struct MemorySummary {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct MemoryState {
+pub(crate) struct Measurements {
     request: Option<(TaskId, MemoryRequest)>,
     used_bytes: u64,
     /// For syscalls that report a peak, and for those that end one.
-    pub(crate) reports: OptionalMeasurements,
-    pub(crate) releases: OptionalMeasurements,
-    is_short: bool,
+    reports: OptionalMeasurements,
+    releases: OptionalMeasurements,
 }
 
 /// Limits the rate of measurements that a syscall can do without.
@@ -77,41 +79,51 @@ impl OptionalMeasurements {
     }
 }
 
-impl Libos {
-    /// Returns the measurement that the guest waits for. No thread is scheduled until [`Libos::apply_measurement`].
-    #[must_use]
+impl Memory {
+    /// See [`crate::Libos::memory_request`].
     #[inline]
-    pub fn memory_request(&self) -> Option<MemoryRequest> {
-        self.memory.request.map(|(_, request)| request)
+    pub(crate) fn memory_request(&self) -> Option<MemoryRequest> {
+        self.measurements.request.map(|(_, request)| request)
     }
 
     /// Schedules no thread until [`Libos::apply_measurement`] wakes `task`.
-    pub(crate) fn request_measurement(&mut self, task: TaskId, space: Option<AddressSpaceId>) {
+    pub(crate) fn request_measurement(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        task: TaskId,
+        space: Option<AddressSpaceId>,
+    ) {
         // The thread of another CPU may have asked first. It asks again after this measurement.
-        if let Some((earlier, _)) = self.memory.request.replace((task, MemoryRequest { space })) {
-            self.wake_task(earlier);
+        if let Some((earlier, _)) = self.measurements.request.replace((task, MemoryRequest { space })) {
+            tasks.wake_task(context, earlier);
         }
     }
 
-    /// Completes the [`MemoryRequest`] with the bytes that count against the limit, and the resident size of its address space.
-    pub fn apply_measurement(&mut self, used_bytes: u64, resident_bytes: u64) {
-        let Some((id, request)) = self.memory.request.take() else { return };
-        self.memory.used_bytes = used_bytes;
+    /// See [`crate::Libos::apply_measurement`].
+    pub(crate) fn apply_measurement(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        used_bytes: u64,
+        resident_bytes: u64,
+    ) {
+        let Some((id, request)) = self.measurements.request.take() else { return };
+        self.measurements.used_bytes = used_bytes;
         if let Some(space) = request.space.and_then(|id| self.spaces.get_mut(&id)) {
             space.resident_bytes = resident_bytes;
             space.peak_resident_bytes = space.peak_resident_bytes.max(resident_bytes);
         }
-        if let Some(task) = self.tasks.get_mut(&id) {
+        if let Some(task) = tasks.task_mut(id) {
             task.progress.has_measurement = true;
-            self.wake_task(id);
-            self.run_queue.move_to_front(id);
+            tasks.wake_first(context, id);
         }
     }
 
     /// Adds the measurements of a process's address space to its usage. Call it before the usage is reported, and before the
     /// process leaves that address space.
-    pub(crate) fn update_peak_resident_size(&mut self, pid: u32) {
-        let Some(process) = self.processes.get_mut(&pid) else { return };
+    pub(crate) fn update_peak_resident_size(&mut self, tasks: &mut Tasks, pid: u32) {
+        let Some(process) = tasks.process_mut(pid) else { return };
         if let Some(space) = self.spaces.get(&process.space)
             && process.exit_status.is_none()
         {
@@ -119,35 +131,42 @@ impl Libos {
         }
     }
 
-    /// Returns whether new kernel objects and buffers are refused.
-    #[must_use]
-    #[inline]
-    pub fn is_memory_short(&self) -> bool {
-        self.memory.is_short
-    }
-
-    /// Starts or ends that refusal. All replicas must call it at the same step.
-    pub fn set_memory_short(&mut self, is_short: bool) {
-        self.memory.is_short = is_short;
-        self.limit_out_of_order_data();
-    }
-
-    pub(crate) fn memory_summary(&self) -> MemorySummary {
-        let total = self.config.max_memory;
-        let files = self.vfs.used_pages * PAGE;
-        let programs = self.memory.used_bytes.saturating_sub(files).min(total);
+    pub(crate) fn memory_summary(&self, context: &Context, fs: &FileSystem) -> MemorySummary {
+        let total = context.config.max_memory;
+        let files = fs.vfs().used_pages * PAGE;
+        let programs = self.measurements.used_bytes.saturating_sub(files).min(total);
         MemorySummary { total, programs, files, free: (total - programs).saturating_sub(files) }
     }
 
-    /// Chooses the process with the largest resident size, adjusted by its `oom_score_adj`. Changes no state.
-    pub fn choose_oom_victim(&self, resident_bytes: impl Fn(AddressSpaceId) -> u64) -> Option<OomVictim> {
-        let unit = self.config.max_memory / u64::from(OOM_SCORE_ADJ_MIN.unsigned_abs());
-        let victim = self.processes.values().filter(|process| !process.tasks.is_empty()).max_by_key(|process| {
+    /// See [`crate::Libos::choose_oom_victim`].
+    pub(crate) fn choose_oom_victim(
+        &self,
+        context: &Context,
+        tasks: &Tasks,
+        resident_bytes: impl Fn(AddressSpaceId) -> u64,
+    ) -> Option<OomVictim> {
+        let unit = context.config.max_memory / u64::from(OOM_SCORE_ADJ_MIN.unsigned_abs());
+        let victim = tasks.processes().values().filter(|process| !process.tasks.is_empty()).max_by_key(|process| {
             let score =
                 i128::from(resident_bytes(process.space)) + i128::from(process.oom_score_adj) * i128::from(unit);
             (process.oom_score_adj != OOM_SCORE_ADJ_MIN, score)
         })?;
-        let name = String::from_utf8_lossy(self.task_name(*victim.tasks.first()?)).into_owned();
+        let name = String::from_utf8_lossy(tasks.task_name(*victim.tasks.first()?)).into_owned();
         Some(OomVictim { space: victim.space, pid: victim.id, name })
+    }
+
+    /// Returns whether a report may cause another measurement in this second.
+    pub(crate) fn may_measure_for_report(&mut self, context: &Context) -> bool {
+        self.measurements.reports.take(context.now)
+    }
+
+    /// Returns whether the release of memory may cause another measurement in this second.
+    pub(crate) fn may_measure_for_release(&mut self, context: &Context) -> bool {
+        self.measurements.releases.take(context.now)
+    }
+
+    /// Returns the size of all private writable mappings, as `Committed_AS` does.
+    pub(crate) fn committed_bytes(&self) -> u64 {
+        self.spaces.values().map(|space| space.bytes_where(Vma::is_data)).sum()
     }
 }

@@ -3,8 +3,9 @@
 //! Source: ip(7), ipv6(7); RFC 1122, 4.1.3.3.
 
 use crate::abi::Errno;
+use crate::context::Context;
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_INET6, Address, Ip, LOOPBACK_INDEX, NIC_INDEX};
 use crate::net::ip::icmp::{ErrorMessage, PathError, Problem};
 use crate::net::ip::packet::{Header, header_len};
@@ -64,7 +65,7 @@ impl Socket {
     }
 }
 
-impl Libos {
+impl Network {
     pub(crate) fn is_broadcast(&self, ip: Ip) -> bool {
         ip == Ip::v4([u8::MAX; 4]) || self.routes().is_some_and(|routes| routes.is_broadcast(ip))
     }
@@ -75,63 +76,72 @@ impl Libos {
     }
 
     /// Returns whether a socket that is bound to the interface `device`, or to none with 0, has a route to `ip`.
-    fn is_reachable_through(&self, device: u32, ip: Ip) -> bool {
+    fn is_reachable_through(&self, context: &Context, device: u32, ip: Ip) -> bool {
         match device {
             0 => true,
-            LOOPBACK_INDEX => self.is_local_address(ip) || ip.is_multicast(),
+            LOOPBACK_INDEX => self.is_local_address(context, ip) || ip.is_multicast(),
             _ => self.check_interface(device).is_ok() && !ip.is_loopback(),
         }
     }
 
     /// Checks that a socket may address `ip`.
-    pub(super) fn check_destination(&self, socket: &Socket, ip: Ip) -> Result<(), Errno> {
+    pub(super) fn check_destination(&self, context: &Context, socket: &Socket, ip: Ip) -> Result<(), Errno> {
         let is_broadcast = self.is_broadcast(ip);
         match () {
             () if socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() => Err(Errno::ENETUNREACH),
             () if is_broadcast && socket.kind != SOCK_DGRAM => Err(Errno::ENETUNREACH),
             () if is_broadcast && !socket.options.is_on(SOL_SOCKET, SO_BROADCAST) => Err(Errno::EACCES),
-            () if socket.is_on_loopback() && !self.is_local_address(ip) && !ip.is_multicast() => Err(Errno::EINVAL),
-            () if !self.is_reachable_through(socket.options.device, ip) => Err(Errno::ENETUNREACH),
+            () if socket.is_on_loopback() && !self.is_local_address(context, ip) && !ip.is_multicast() => {
+                Err(Errno::EINVAL)
+            }
+            () if !self.is_reachable_through(context, socket.options.device, ip) => Err(Errno::ENETUNREACH),
             () => Ok(()),
         }
     }
 
     /// Returns the source address that a socket without one of its own uses for `to`.
-    pub(super) fn choose_source(&self, socket: &Socket, to: Ip, interface: Option<u32>) -> Result<Ip, Errno> {
+    pub(super) fn choose_source(
+        &self,
+        context: &Context,
+        socket: &Socket,
+        to: Ip,
+        interface: Option<u32>,
+    ) -> Result<Ip, Errno> {
         if !to.is_multicast() {
-            return self.source_for(to).ok_or(Errno::ENETUNREACH);
+            return self.source_for(context, to).ok_or(Errno::ENETUNREACH);
         }
         let configured = Ip::v4(socket.options.multicast_source);
         if to.is_v4() && !configured.is_any() && interface.is_none() {
             return Ok(configured);
         }
-        let interface = interface.unwrap_or_else(|| self.multicast_interface(socket, to, None));
-        self.multicast_source(Group { interface, ip: to }).ok_or(Errno::ENETUNREACH)
+        let interface = interface.unwrap_or_else(|| self.multicast_interface(context, socket, to, None));
+        self.multicast_source(context, Group { interface, ip: to }).ok_or(Errno::ENETUNREACH)
     }
 
     pub(super) fn route_datagram(
         &self,
+        context: &Context,
         socket: &Socket,
         to: Ip,
         protocol: u8,
         options: &SendOptions,
     ) -> Result<Route, Errno> {
-        self.check_destination(socket, to)?;
+        self.check_destination(context, socket, to)?;
         if let Some(index) = options.interface {
             self.check_interface(index)?;
         }
         let source = options.source.or(socket.ip()).filter(|&ip| !ip.is_any() && !self.is_group_address(ip));
-        let from = source.map_or_else(|| self.choose_source(socket, to, options.interface), Ok)?;
+        let from = source.map_or_else(|| self.choose_source(context, socket, to, options.interface), Ok)?;
         let (hop_limit, traffic_class) = socket.options.ip_fields(to);
         let hop_limit = options.hop_limit.unwrap_or(hop_limit);
         let traffic_class = options.traffic_class.unwrap_or(traffic_class);
         let header = Header { from, to, protocol, hop_limit, traffic_class };
         if !to.is_multicast() {
-            let is_own = self.is_local_address(to);
+            let is_own = self.is_local_address(context, to);
             let interface = self.interface_to(to).index;
             return Ok(Route { header, interface, is_local: is_own || self.is_broadcast(to), uses_nic: !is_own });
         }
-        let interface = options.interface.unwrap_or_else(|| self.multicast_interface(socket, to, source));
+        let interface = options.interface.unwrap_or_else(|| self.multicast_interface(context, socket, to, source));
         if from.is_v4() != to.is_v4() || from.is_loopback() && interface != LOOPBACK_INDEX {
             return Err(Errno::EINVAL);
         }
@@ -149,6 +159,7 @@ impl Libos {
     /// fragment it.
     pub(super) fn check_path(
         &mut self,
+        context: &mut Context,
         id: SocketId,
         header: &Header,
         port: u16,
@@ -164,13 +175,17 @@ impl Libos {
         let mode = mode.unwrap_or(0) as u32;
         let must_fit =
             matches!(mode, IP_PMTUDISC_DO | IP_PMTUDISC_PROBE) || !is_v4 && options.is_on(SOL_IPV6, IPV6_DONTFRAG);
-        let mtu = routes.path_mtu(header.to, self.now.0);
+        let mtu = routes.path_mtu(header.to, context.now.0);
         if must_fit && header_len(header.to) + payload_len > mtu {
             if options.wants_errors(header.to) {
                 let origin = ErrorOrigin::Local { mtu: mtu as u32 };
                 let destination = Address::Inet(header.to, port);
-                self.queue_error(id, QueuedError { errno: Errno::EMSGSIZE, origin, destination, bytes: Vec::new() });
-                self.notify(WaitKey::Socket(id), Readiness::ERR);
+                self.queue_error(
+                    context,
+                    id,
+                    QueuedError { errno: Errno::EMSGSIZE, origin, destination, bytes: Vec::new() },
+                );
+                context.notify(WaitKey::Socket(id), Readiness::ERR);
             }
             return Err(Errno::EMSGSIZE);
         }
@@ -178,29 +193,35 @@ impl Libos {
     }
 
     /// Describes a packet that arrives now.
-    pub(super) fn envelope_of(&self, header: &Header, source_port: u16, interface: u32) -> Envelope {
+    pub(super) fn envelope_of(&self, context: &Context, header: &Header, source_port: u16, interface: u32) -> Envelope {
         let &Header { from, to, hop_limit, traffic_class, .. } = header;
         let from = Address::Inet(from, source_port);
-        Envelope { from, to, interface, time_ns: self.wall_clock(), hop_limit, traffic_class, ..Envelope::default() }
+        Envelope { from, to, interface, time_ns: context.wall_clock(), hop_limit, traffic_class, ..Envelope::default() }
     }
 
     /// Queues a datagram. Returns `false` if it is dropped because the socket has no room.
-    pub(super) fn offer_datagram(&mut self, id: SocketId, bytes: &[u8], envelope: Envelope) -> bool {
-        let is_memory_short = self.is_memory_short();
+    pub(super) fn offer_datagram(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        bytes: &[u8],
+        envelope: Envelope,
+    ) -> bool {
+        let is_memory_short = context.is_memory_short;
         let Ok(socket) = self.socket_mut(id) else { return false };
         if !socket.has_space(bytes.len(), socket.datagram_capacity()) || is_memory_short && socket.has_backlog() {
             socket.dropped += 1;
             return false;
         }
         let envelope = Envelope { dropped: socket.dropped as u32, ..envelope };
-        self.deliver(id, Message { bytes: bytes.to_vec().into(), envelope, ..Message::default() });
+        self.deliver(context, id, Message { bytes: bytes.to_vec().into(), envelope, ..Message::default() });
         true
     }
 
     /// Drops the error if the queue is full.
-    fn queue_error(&mut self, id: SocketId, error: QueuedError) {
-        let max_errors = if self.is_memory_short() { 1 } else { MAX_QUEUED_ERRORS };
-        if let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.error_queue.len() < max_errors) {
+    fn queue_error(&mut self, context: &Context, id: SocketId, error: QueuedError) {
+        let max_errors = if context.is_memory_short { 1 } else { MAX_QUEUED_ERRORS };
+        if let Some(socket) = self.sockets.get_mut(id).filter(|socket| socket.error_queue.len() < max_errors) {
             socket.error_queue.push_back(error);
         }
     }
@@ -208,12 +229,19 @@ impl Libos {
     /// Tells a socket that its datagram to `destination`, which starts with `bytes`, was not delivered.
     ///
     /// As on Linux, a socket learns of hard errors if it is connected, and of all errors with `IP_RECVERR`.
-    pub(super) fn report_path_error(&mut self, id: SocketId, error: &PathError, destination: Address, bytes: &[u8]) {
+    pub(super) fn report_path_error(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        error: &PathError,
+        destination: Address,
+        bytes: &[u8],
+    ) {
         let ip = error.remote.0;
-        let now = self.now.0;
+        let now = context.now.0;
         let errno = match error.problem {
             Problem::TooBig(mtu) => {
-                self.with_ip(|layer, _| layer.routes.reduce_path_mtu(ip, mtu, now));
+                self.with_ip(context, |layer, _| layer.routes.reduce_path_mtu(ip, mtu, now));
                 Errno::EMSGSIZE
             }
             Problem::Hard(errno) | Problem::Soft(errno) => errno,
@@ -226,8 +254,12 @@ impl Libos {
         socket.error = Some(errno);
         if wants_errors {
             let bytes = bytes[..bytes.len().min(MIN_MTU_V6)].to_vec();
-            self.queue_error(id, QueuedError { errno, origin: ErrorOrigin::Icmp(error.message), destination, bytes });
+            self.queue_error(
+                context,
+                id,
+                QueuedError { errno, origin: ErrorOrigin::Icmp(error.message), destination, bytes },
+            );
         }
-        self.notify(WaitKey::Socket(id), Readiness::ERR);
+        context.notify(WaitKey::Socket(id), Readiness::ERR);
     }
 }

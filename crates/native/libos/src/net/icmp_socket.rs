@@ -5,8 +5,9 @@
 //! Source: icmp(7), raw(7); RFC 3542, section 3.
 
 use crate::abi::Errno;
+use crate::context::Context;
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_INET, Address, Ip, NIC_INDEX};
 use crate::net::ip::icmp::{HEADER_LEN, PathError, Version};
 use crate::net::ip::packet::{Header, header_len, u16_at};
@@ -30,8 +31,15 @@ impl Socket {
     }
 }
 
-impl Libos {
-    pub(super) fn send_icmp(&mut self, id: SocketId, to: Ip, bytes: &[u8], options: &SendOptions) -> Result<(), Errno> {
+impl Network {
+    pub(super) fn send_icmp(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        to: Ip,
+        bytes: &[u8],
+        options: &SendOptions,
+    ) -> Result<(), Errno> {
         let identifier = self.autobind(id)?;
         let socket = self.socket(id)?;
         let version = socket.icmp_version();
@@ -43,7 +51,7 @@ impl Libos {
         if is_ping && !is_echo_request || bytes.len() < MIN_MESSAGE_BYTES || !socket.has_version_of(to) {
             return Err(Errno::EINVAL);
         }
-        let route = self.route_datagram(socket, to.or_loopback(), version.protocol, options)?;
+        let route = self.route_datagram(context, socket, to.or_loopback(), version.protocol, options)?;
         let header = &route.header;
         let mut message = bytes.to_vec();
         if is_ping {
@@ -54,22 +62,22 @@ impl Libos {
             header.fill_checksum(&mut message);
         }
         if route.uses_nic {
-            let discovers_mtu = self.check_path(id, header, 0, message.len())?;
-            self.with_ip(|ip, io| ip.send_packet(io, header, &message, discovers_mtu));
+            let discovers_mtu = self.check_path(context, id, header, 0, message.len())?;
+            self.with_ip(context, |ip, io| ip.send_packet(io, header, &message, discovers_mtu));
         } else {
-            self.sockets.counters.add_local_packet(header.to, message.len());
+            self.counters.add_local_packet(header.to, message.len());
         }
-        *self.sockets.counters.ip(header.to).icmp_sent.entry(message[0]).or_default() += 1;
+        *self.counters.ip(header.to).icmp_sent.entry(message[0]).or_default() += 1;
         if route.is_local {
-            self.receive_local_icmp(header, &message, route.interface);
+            self.receive_local_icmp(context, header, &message, route.interface);
         }
         Ok(())
     }
 
     /// Delivers a message from this machine, and answers it if it is an echo request.
-    fn receive_local_icmp(&mut self, header: &Header, message: &[u8], interface: u32) {
-        *self.sockets.counters.ip(header.to).icmp_received.entry(message[0]).or_default() += 1;
-        self.deliver_icmp(header, message, interface);
+    fn receive_local_icmp(&mut self, context: &mut Context, header: &Header, message: &[u8], interface: u32) {
+        *self.counters.ip(header.to).icmp_received.entry(message[0]).or_default() += 1;
+        self.deliver_icmp(context, header, message, interface);
         let version = Version::of(header.to);
         let is_for_group = self.is_group_address(header.to);
         // As with Linux's `icmp_echo_ignore_broadcasts`.
@@ -86,14 +94,14 @@ impl Libos {
         let mut reply = message.to_vec();
         reply[0] = version.echo_reply;
         reply_header.fill_checksum(&mut reply);
-        self.sockets.counters.add_local_packet(header.to, reply.len());
-        *self.sockets.counters.ip(header.to).icmp_sent.entry(reply[0]).or_default() += 1;
-        self.receive_local_icmp(&reply_header, &reply, interface);
+        self.counters.add_local_packet(header.to, reply.len());
+        *self.counters.ip(header.to).icmp_sent.entry(reply[0]).or_default() += 1;
+        self.receive_local_icmp(context, &reply_header, &reply, interface);
     }
 
     /// Returns the raw sockets that exchange packets between two addresses.
     fn raw_sockets(&self, local: Ip, remote: Ip) -> impl Iterator<Item = (SocketId, &Socket)> {
-        self.sockets.bound_to(SOCK_RAW, Version::of(local).protocol.into()).filter(move |(_, socket)| {
+        self.bound_to(SOCK_RAW, Version::of(local).protocol.into()).filter(move |(_, socket)| {
             let is_peer = !matches!(socket.remote, Address::Inet(peer, _) if peer != remote);
             is_peer && socket.is_bound_to(local)
         })
@@ -105,14 +113,14 @@ impl Libos {
             return None;
         }
         let identifier = u16_at(message, IDENTIFIER_OFFSET)?;
-        self.sockets.find_receiver(PING_PORTS, (local, identifier), (local, 0), interface)
+        self.find_receiver(PING_PORTS, (local, identifier), (local, 0), interface)
     }
 
     /// Gives a message to all raw sockets that want it, and an echo reply also to its ping socket.
-    pub(super) fn deliver_icmp(&mut self, header: &Header, message: &[u8], interface: u32) {
+    pub(super) fn deliver_icmp(&mut self, context: &mut Context, header: &Header, message: &[u8], interface: u32) {
         let Some(&kind) = message.first() else { return };
         let to = header.to;
-        let envelope = self.envelope_of(header, 0, interface);
+        let envelope = self.envelope_of(context, header, 0, interface);
         let wants = |socket: &Socket| {
             !socket.options.blocks_icmp_type(kind)
                 && socket.options.allows_interface(interface)
@@ -123,18 +131,18 @@ impl Libos {
             let frame = header.frame(message, None);
             let packet = if to.is_v4() { frame.packet() } else { message };
             for id in raw {
-                self.offer_datagram(id, packet, envelope.clone());
+                self.offer_datagram(context, id, packet, envelope.clone());
             }
         }
         if kind == Version::of(to).echo_reply
             && let Some(id) = self.find_ping_socket(to, message, interface)
             && header.checksum(message) == 0
         {
-            self.offer_datagram(id, message, envelope);
+            self.offer_datagram(context, id, message, envelope);
         }
     }
 
-    pub(super) fn handle_icmp_error(&mut self, error: &PathError) {
+    pub(super) fn handle_icmp_error(&mut self, context: &mut Context, error: &PathError) {
         let local = error.local.0;
         let remote = error.remote.0;
         let mut senders: Vec<SocketId> = self.raw_sockets(local, remote).map(|(id, _)| id).collect();
@@ -142,7 +150,7 @@ impl Libos {
             senders.extend(self.find_ping_socket(local, &error.payload, NIC_INDEX));
         }
         for id in senders {
-            self.report_path_error(id, error, Address::Inet(remote, 0), &error.payload);
+            self.report_path_error(context, id, error, Address::Inet(remote, 0), &error.payload);
         }
     }
 }

@@ -5,8 +5,9 @@
 //! Source: ip(7), ipv6(7); RFC 3678.
 
 use crate::abi::Errno;
+use crate::context::Context;
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{Ip, LOOPBACK_INDEX, NIC_INDEX};
 use crate::net::ip::groups::{Interest, MAX_REPORTED_SOURCES};
 use crate::net::socket::Socket;
@@ -98,33 +99,37 @@ impl Socket {
     }
 }
 
-impl Libos {
+impl Network {
     /// Fails with `ENODEV` unless an interface has this index.
     pub(crate) fn check_interface(&self, index: u32) -> Result<(), Errno> {
         if self.interfaces().any(|interface| interface.index == index) { Ok(()) } else { Err(Errno::ENODEV) }
     }
 
     /// Returns the index of the interface that has an address.
-    pub(crate) fn interface_with(&self, ip: Ip) -> Option<u32> {
-        (self.is_local_address(ip) && !ip.is_any()).then(|| self.interface_to(ip).index)
+    pub(crate) fn interface_with(&self, context: &Context, ip: Ip) -> Option<u32> {
+        (self.is_local_address(context, ip) && !ip.is_any()).then(|| self.interface_to(ip).index)
     }
 
     /// Returns the source address for datagrams to a group.
-    pub(super) fn multicast_source(&self, group: Group) -> Option<Ip> {
+    pub(super) fn multicast_source(&self, context: &Context, group: Group) -> Option<Ip> {
         if group.interface == LOOPBACK_INDEX {
-            return self.source_for(if group.ip.is_v4() { Ip::v4([0; 4]) } else { Ip::default() });
+            return self.source_for(context, if group.ip.is_v4() { Ip::v4([0; 4]) } else { Ip::default() });
         }
         let routes = self.routes()?;
         let link_local = if group.ip.is_v4() { None } else { routes.addresses.first().map(|entry| entry.ip) };
-        routes.source_for(group.ip, self.now.0).or(link_local)
+        routes.source_for(group.ip, context.now.0).or(link_local)
     }
 
-    fn default_multicast_interface(&self, ip: Ip) -> u32 {
-        if self.multicast_source(Group { interface: NIC_INDEX, ip }).is_some() { NIC_INDEX } else { LOOPBACK_INDEX }
+    fn default_multicast_interface(&self, context: &Context, ip: Ip) -> u32 {
+        if self.multicast_source(context, Group { interface: NIC_INDEX, ip }).is_some() {
+            NIC_INDEX
+        } else {
+            LOOPBACK_INDEX
+        }
     }
 
     /// Returns the interface on which a socket sends to a group, unless the call names one.
-    pub(super) fn multicast_interface(&self, socket: &Socket, ip: Ip, source: Option<Ip>) -> u32 {
+    pub(super) fn multicast_interface(&self, context: &Context, socket: &Socket, ip: Ip, source: Option<Ip>) -> u32 {
         let chosen = match ip.is_v4() {
             _ if socket.options.device != 0 => socket.options.device,
             true => socket.options.multicast_interface,
@@ -133,12 +138,15 @@ impl Libos {
         if chosen != 0 {
             return chosen;
         }
-        source.and_then(|source| self.interface_with(source)).unwrap_or_else(|| self.default_multicast_interface(ip))
+        source
+            .and_then(|source| self.interface_with(context, source))
+            .unwrap_or_else(|| self.default_multicast_interface(context, ip))
     }
 
     /// Changes a socket's membership. With the interface index 0, it means an existing membership or else the default.
     pub(crate) fn change_membership(
         &mut self,
+        context: &mut Context,
         id: SocketId,
         mut group: Group,
         change: MembershipChange,
@@ -149,7 +157,7 @@ impl Libos {
             return Err(if is_leaving && group.ip.is_v4() { Errno::EADDRNOTAVAIL } else { Errno::EINVAL });
         }
         if group.interface == 0 {
-            let default = self.default_multicast_interface(group.ip);
+            let default = self.default_multicast_interface(context, group.ip);
             let joined = socket.groups.keys().filter(|joined| is_leaving && joined.ip == group.ip);
             group = joined.copied().next_back().unwrap_or(Group { interface: default, ..group });
         }
@@ -158,29 +166,28 @@ impl Libos {
         }
         let Some(filter) = socket.changed_filter(group, change)? else {
             self.socket_mut(id)?.groups.remove(&group);
-            self.remove_member(id, group);
+            self.remove_member(context, id, group);
             return Ok(());
         };
         let v4_count = socket.groups.keys().filter(|joined| joined.ip.is_v4()).count();
-        let is_full =
-            self.sockets.members.len() >= MAX_MEMBERSHIPS || group.ip.is_v4() && v4_count >= IGMP_MAX_MEMBERSHIPS;
+        let is_full = self.members.len() >= MAX_MEMBERSHIPS || group.ip.is_v4() && v4_count >= IGMP_MAX_MEMBERSHIPS;
         if is_full && !socket.groups.contains_key(&group) {
             return Err(Errno::ENOBUFS);
         }
         self.socket_mut(id)?.groups.insert(group, filter);
-        self.sockets.members.insert((group, id));
-        self.update_interest(group);
+        self.members.insert((group, id));
+        self.update_interest(context, group);
         Ok(())
     }
 
-    pub(super) fn remove_member(&mut self, id: SocketId, group: Group) {
-        self.sockets.members.remove(&(group, id));
-        self.update_interest(group);
+    pub(super) fn remove_member(&mut self, context: &mut Context, id: SocketId, group: Group) {
+        self.members.remove(&(group, id));
+        self.update_interest(context, group);
     }
 
     fn filters_of(&self, group: Group) -> impl Iterator<Item = &SourceFilter> {
-        let members = self.sockets.members.range((group, SocketId::MIN)..=(group, SocketId::MAX));
-        members.filter_map(move |&(_, id)| self.sockets.table.get(id)?.groups.get(&group))
+        let members = self.members.range((group, SocketId::MIN)..=(group, SocketId::MAX));
+        members.filter_map(move |&(_, id)| self.sockets.get(id)?.groups.get(&group))
     }
 
     /// Returns whether the group's interface accepts a datagram from `source`.
@@ -199,10 +206,10 @@ impl Libos {
         Interest::Sources(sources.into_iter().collect())
     }
 
-    fn update_interest(&mut self, group: Group) {
+    fn update_interest(&mut self, context: &mut Context, group: Group) {
         if group.interface == NIC_INDEX {
             let interest = self.interest_in(group);
-            self.with_ip(|ip, io| ip.set_interest(io, group.ip, interest));
+            self.with_ip(context, |ip, io| ip.set_interest(io, group.ip, interest));
         }
     }
 }

@@ -5,8 +5,9 @@
 //! Source: netlink(7), rtnetlink(7).
 
 use crate::abi::{Errno, abi_structs};
+use crate::context::{Context, Event};
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_INET, AF_INET6, Address, Ip, LOOPBACK_INDEX, NIC_INDEX, decode};
 use crate::net::buffers::DEFAULT_BUFFER_BYTES;
 use crate::net::counters::LinkCounters;
@@ -267,9 +268,9 @@ fn encode_ipv6_routes(routes: &Routes) -> impl Iterator<Item = Vec<u8>> {
     on_link.chain(routes.routers.iter().map(|router| encode_ipv6_route(Ip::default(), 0, Some(router.ip), None)))
 }
 
-impl Libos {
+impl Network {
     pub(crate) fn interfaces(&self) -> impl Iterator<Item = Interface> + use<> {
-        let nic = self.sockets.nic.as_ref().map(|nic| Interface {
+        let nic = self.nic.as_ref().map(|nic| Interface {
             index: NIC_INDEX,
             name: b"eth0\0",
             hardware_type: ARPHRD_ETHER as u16,
@@ -300,10 +301,10 @@ impl Libos {
     }
 
     /// Answers a request for the route to one address.
-    fn find_route(&self, request: &[u8]) -> Result<Vec<u8>, Errno> {
+    fn find_route(&self, context: &Context, request: &[u8]) -> Result<Vec<u8>, Errno> {
         let to = find_attribute::<RouteInfo>(request, RTA_DST as u16).unwrap_or(&[0; 4]);
         if let Ok(to) = to.try_into().map(Ip) {
-            let source = self.source_for(to).ok_or(Errno::ENETUNREACH)?;
+            let source = self.source_for(context, to).ok_or(Errno::ENETUNREACH)?;
             let gateway = self.routes().and_then(|routes| routes.next_hop(to)).filter(|&hop| hop != to && to != source);
             return Ok(encode_ipv6_route(to, u128::BITS as u8, gateway, Some(source)));
         }
@@ -315,7 +316,13 @@ impl Libos {
         Ok(interface.encode_route((to, u32::BITS as u8), RT_SCOPE_UNIVERSE, gateway))
     }
 
-    fn route_responses(&self, kind: u16, is_dump: bool, request: &[u8]) -> Result<Vec<Vec<u8>>, Errno> {
+    fn route_responses(
+        &self,
+        context: &Context,
+        kind: u16,
+        is_dump: bool,
+        request: &[u8],
+    ) -> Result<Vec<Vec<u8>>, Errno> {
         // Every request and response starts with an address family.
         let matches_family = |response: &Vec<u8>| request.first().is_none_or(|&it| it == 0 || response[0] == it);
         let mut interfaces = self.interfaces();
@@ -326,7 +333,7 @@ impl Libos {
             (RTM_GETADDR, true) => {
                 let v6 = self.routes().into_iter().flat_map(encode_ipv6_addresses);
                 interfaces
-                    .flat_map(|it| it.encode_addresses(self.sysctls.has_ipv6_on_loopback))
+                    .flat_map(|it| it.encode_addresses(context.sysctls.has_ipv6_on_loopback))
                     .chain(v6)
                     .filter(matches_family)
                     .collect()
@@ -342,14 +349,19 @@ impl Libos {
                 let found = found.ok_or(Errno::ENODEV)?;
                 vec![found.encode_link(self.link_counters(&found))]
             }
-            (RTM_GETROUTE, false) => vec![self.find_route(request)?],
+            (RTM_GETROUTE, false) => vec![self.find_route(context, request)?],
             // Other dumps (rules, neighbours, queueing disciplines) are empty.
             (_, true) => Vec::new(),
             _ => return Err(Errno::EOPNOTSUPP),
         })
     }
 
-    pub(super) fn handle_netlink_request(&mut self, id: SocketId, mut rest: &[u8]) -> Result<(), Errno> {
+    pub(super) fn handle_netlink_request(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        mut rest: &[u8],
+    ) -> Result<(), Errno> {
         let port_id = self.bind_netlink(id, 0)?;
         while let Ok(header) = decode::<Header>(rest)
             && let Some(request) = rest.get(size_of::<Header>()..header.len as usize)
@@ -362,7 +374,7 @@ impl Libos {
             let bodies = if kind < NLMSG_MIN_TYPE as u16 {
                 Ok(Vec::new())
             } else {
-                self.route_responses(kind, is_dump, request)
+                self.route_responses(context, kind, is_dump, request)
             };
             let end = match bodies {
                 Ok(_) if is_dump => Some((NLMSG_DONE as u16, multi, 0i32.as_bytes().to_vec())),
@@ -370,27 +382,31 @@ impl Libos {
                 Err(errno) => Some(ack(-i32::from(errno.0))),
             };
             if bodies == Err(Errno::EOPNOTSUPP) {
-                let name = self.current.map_or(Vec::new(), |id| self.task_name(id).to_vec());
-                self.report.record(alloc::format!("netlink(message type {kind})"), &name, [0; 6]);
+                context.emit(Event::Unsupported(alloc::format!("netlink(message type {kind})")));
             }
             let responses = bodies.into_iter().flatten().map(|body| (kind - GET_IN_GROUP, multi, body));
             for (kind, flags, body) in responses.chain(end) {
                 let header = Header { len: (size_of::<Header>() + body.len()) as u32, kind, flags, port_id, ..header };
-                self.queue_netlink_response(id, [header.as_bytes(), &body].concat())?;
+                self.queue_netlink_response(context, id, [header.as_bytes(), &body].concat())?;
             }
             rest = rest.get((header.len as usize).next_multiple_of(ALIGNMENT)..).unwrap_or_default();
         }
         Ok(())
     }
 
-    pub(crate) fn queue_netlink_response(&mut self, id: SocketId, bytes: Vec<u8>) -> Result<(), Errno> {
+    pub(crate) fn queue_netlink_response(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        bytes: Vec<u8>,
+    ) -> Result<(), Errno> {
         let socket = self.socket(id)?;
         // A dump is queued at once, so a small `SO_RCVBUF` must not cut it short.
         if !socket.has_space(bytes.len(), socket.datagram_capacity().max(DEFAULT_BUFFER_BYTES)) {
             return Err(Errno::ENOBUFS);
         }
-        let envelope = Envelope { from: Address::Netlink(0), time_ns: self.wall_clock(), ..Envelope::default() };
-        self.deliver(id, Message { bytes: bytes.into(), envelope, ..Message::default() });
+        let envelope = Envelope { from: Address::Netlink(0), time_ns: context.wall_clock(), ..Envelope::default() };
+        self.deliver(context, id, Message { bytes: bytes.into(), envelope, ..Message::default() });
         Ok(())
     }
 }

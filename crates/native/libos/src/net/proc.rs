@@ -2,8 +2,9 @@
 //!
 //! Source: proc_net(5); Linux, `Documentation/networking/proc_net_tcp.rst`.
 
+use crate::context::Context;
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_INET, AF_UNIX, Address, Ip, NIC_INDEX};
 use crate::net::netlink::{Subnet, format_mac};
 use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
@@ -36,7 +37,7 @@ pub(crate) enum TcpState {
     Closing = 11,
 }
 
-impl Libos {
+impl Network {
     pub(crate) fn tcp_state(&self, socket: &Socket) -> TcpState {
         if let Transport::Tcp(id) = socket.transport
             && let Some(tcp) = self.tcp(id)
@@ -61,21 +62,21 @@ fn endpoint(address: &Address, family: u16) -> String {
     words.map(|word| format!("{:08X}", u32::from_le_bytes(*word))).collect::<String>() + &format!(":{port:04X}")
 }
 
-impl Libos {
+impl Network {
     /// Returns the text of `/proc/net/if_inet6`.
-    pub(crate) fn list_ipv6_addresses(&self) -> String {
+    pub(crate) fn list_ipv6_addresses(&self, context: &Context) -> String {
         let on_nic = self.routes().into_iter().flat_map(|routes| &routes.addresses).map(|entry| {
             let ip = u128::from_be_bytes(entry.ip.0);
             let scope_and_flags = if entry.ip.is_link_local() { "20 80" } else { "00 00" };
             format!("\n{ip:032x} {NIC_INDEX:02x} {:02x} {scope_and_flags}     eth0", entry.prefix)
         });
-        let on_loopback = self.sysctls.has_ipv6_on_loopback.then(|| format!("{:032x} 01 80 10 80       lo", 1));
+        let on_loopback = context.sysctls.has_ipv6_on_loopback.then(|| format!("{:032x} 01 80 10 80       lo", 1));
         on_loopback.into_iter().chain(on_nic).collect::<String>().trim_start().into()
     }
 
     /// Returns the Internet sockets of a port space that `/proc/net` shows.
     pub(super) fn listed_sockets(&self, family: u16, space: u32) -> impl Iterator<Item = (SocketId, &Socket)> {
-        self.sockets.table.iter().filter(move |(_, socket)| {
+        self.sockets.iter().filter(move |(_, socket)| {
             (socket.family, socket.port_space()) == (family, space)
                 && socket.port().is_some()
                 && (space != SOCK_STREAM || socket.state != SocketState::Idle)
@@ -113,7 +114,7 @@ impl Libos {
     /// `/proc/net/unix`.
     pub(crate) fn list_unix_sockets(&self) -> String {
         let mut text = String::from("Num       RefCount Protocol Flags    Type St Inode Path\n");
-        for (id, socket) in self.sockets.table.iter().filter(|(_, socket)| socket.family == AF_UNIX) {
+        for (id, socket) in self.sockets.iter().filter(|(_, socket)| socket.family == AF_UNIX) {
             let flags = if socket.is_listening() { SO_ACCEPTCON } else { 0 };
             let state = if socket.state == SocketState::Connected { SS_CONNECTED } else { SS_UNCONNECTED };
             let name = match &socket.local {
@@ -150,7 +151,7 @@ impl Libos {
     }
 
     /// `/proc/net/ipv6_route`.
-    pub(crate) fn list_ipv6_routes(&self) -> String {
+    pub(crate) fn list_ipv6_routes(&self, context: &Context) -> String {
         let line = |to: Ip, prefix: u8, gateway: Ip, name: &str| {
             let flags = if gateway.is_any() { RTF_UP } else { RTF_UP | RTF_GATEWAY };
             let network = u128::from_be_bytes(to.0) & !u128::MAX.checked_shr(prefix.into()).unwrap_or(0);
@@ -163,7 +164,7 @@ impl Libos {
         };
         let none = Ip::default();
         let mut text = String::new();
-        if self.sysctls.has_ipv6_on_loopback {
+        if context.sysctls.has_ipv6_on_loopback {
             text += &line(none.or_loopback(), u128::BITS as u8, none, "lo");
         }
         let Some(routes) = self.routes() else { return text };
@@ -179,7 +180,7 @@ impl Libos {
     /// `/proc/net/arp`.
     pub(crate) fn list_neighbors(&self) -> String {
         let mut text = String::from("IP address       HW type     Flags       HW address            Mask     Device\n");
-        for (ip, mac) in self.sockets.nic.iter().flat_map(|nic| nic.ip.neighbors()) {
+        for (ip, mac) in self.nic.iter().flat_map(|nic| nic.ip.neighbors()) {
             let Some(ip) = ip.as_v4().map(Ipv4Addr::from) else { continue };
             let flags = if mac.is_some() { ATF_COMPLETE } else { 0 };
             let mac = format_mac(mac.unwrap_or_default());
@@ -191,7 +192,7 @@ impl Libos {
     /// Returns the number of members of each group on an interface, in the IP version of `all_nodes`.
     fn group_sizes(&self, interface: u32, all_nodes: Ip) -> BTreeMap<Ip, usize> {
         let mut sizes = BTreeMap::from([(all_nodes, 1)]);
-        for (group, _) in &self.sockets.members {
+        for (group, _) in &self.members {
             if group.interface == interface && group.ip.is_v4() == all_nodes.is_v4() {
                 *sizes.entry(group.ip).or_default() += 1;
             }

@@ -1,13 +1,14 @@
 //! Finds the socket for a datagram or a new connection, without visiting the other sockets of its port.
 //!
 //! Invariant: a TCP listener and a bound UDP or ping socket are each in one group, which [`Socket::receiver_key`] names.
-//! [`Sockets::update_receiver`] must follow every change of their addresses, their device or their listening.
+//! [`Network::update_receiver`] must follow every change of their addresses, their device or their listening.
 //!
 //! Source: ip(7), ipv6(7); socket(7), `SO_REUSEPORT` and `SO_BINDTODEVICE`.
 
 use crate::ids::SocketId;
+use crate::net::Network;
 use crate::net::address::{Address, Ip};
-use crate::net::socket::{PING_PORTS, SOCK_DGRAM, SOCK_STREAM, Socket, Sockets};
+use crate::net::socket::{PING_PORTS, SOCK_DGRAM, SOCK_STREAM, Socket};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use linux_raw_sys::net::{SO_REUSEPORT, SOL_SOCKET};
@@ -104,10 +105,10 @@ impl Socket {
     }
 }
 
-impl Sockets {
+impl Network {
     /// Moves a socket to the group that its state calls for.
     pub(crate) fn update_receiver(&mut self, id: SocketId) {
-        let Some(socket) = self.table.get_mut(id) else { return };
+        let Some(socket) = self.sockets.get_mut(id) else { return };
         if let Some(old) = socket.receiver_key {
             self.receivers.remove(old, id);
         }
@@ -122,7 +123,7 @@ impl Sockets {
     pub(super) fn find_receiver(&self, space: u32, to: (Ip, u16), from: (Ip, u16), interface: u32) -> Option<SocketId> {
         let group = self.receivers.find(space, to, from, interface)?;
         let first = *group.first()?;
-        if !self.table.get(first)?.options.is_on(SOL_SOCKET, SO_REUSEPORT) {
+        if !self.sockets.get(first)?.options.is_on(SOL_SOCKET, SO_REUSEPORT) {
             return Some(first);
         }
         // Linux's clients use only even ports, so the remainder of the port itself would not spread them.

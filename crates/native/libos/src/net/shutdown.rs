@@ -6,8 +6,9 @@
 //! Source: shutdown(2), unix(7).
 
 use crate::abi::Errno;
+use crate::context::{Context, Event};
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_NETLINK, AF_UNIX, Address};
 use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::wait_queue::{Readiness, WaitKey};
@@ -29,9 +30,9 @@ impl Socket {
     }
 }
 
-impl Libos {
+impl Network {
     /// Returns the error that any send on this socket would fail with. Clears a pending socket error that it returns.
-    pub(crate) fn take_send_error(&mut self, id: SocketId) -> Option<Errno> {
+    pub(crate) fn take_send_error(&mut self, context: &mut Context, id: SocketId) -> Option<Errno> {
         let Ok(socket) = self.socket_mut(id) else { return Some(Errno::EBADF) };
         let family = socket.family;
         let kind = socket.kind;
@@ -58,7 +59,7 @@ impl Libos {
                 socket.state = SocketState::Idle;
                 socket.remote = Address::None;
                 let discarded = socket.take_queue();
-                self.discard_messages(discarded);
+                self.discard_messages(context, discarded);
                 Some(Errno::ECONNREFUSED)
             }
             (_, AF_UNIX) => Some(Errno::ENOTCONN),
@@ -81,7 +82,7 @@ impl Libos {
     }
 
     /// Resets both ends of a local TCP connection.
-    pub(crate) fn reset_local_tcp(&mut self, id: SocketId) {
+    pub(crate) fn reset_local_tcp(&mut self, context: &mut Context, id: SocketId) {
         let Ok(socket) = self.socket_mut(id) else { return };
         let was_open = !socket.is_fully_closed();
         if was_open {
@@ -91,67 +92,73 @@ impl Libos {
         socket.is_read_shut = true;
         socket.is_write_shut = true;
         if let Transport::Peer(peer) = core::mem::replace(&mut socket.transport, Transport::None) {
-            self.reset_local_tcp(peer);
+            self.reset_local_tcp(context, peer);
         }
-        self.sockets.counters.tcp.established_resets += u64::from(was_open);
-        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        self.counters.tcp.established_resets += u64::from(was_open);
+        context.notify(WaitKey::Socket(id), Readiness::ALL);
     }
 
     /// Disconnects the datagram sockets that were connected to a closed socket.
-    fn disconnect_datagram_peers(&mut self, id: SocketId, has_unread: bool) {
-        for peer in self.sockets.senders_to(id) {
-            self.sockets.datagram_senders.remove(&(id, peer));
-            if let Some(socket) = self.sockets.table.get_mut(peer) {
+    fn disconnect_datagram_peers(&mut self, context: &mut Context, id: SocketId, has_unread: bool) {
+        for peer in self.senders_to(id) {
+            self.datagram_senders.remove(&(id, peer));
+            if let Some(socket) = self.sockets.get_mut(peer) {
                 socket.transport = Transport::None;
                 socket.has_lost_peer = true;
             }
             if has_unread {
-                self.notify(WaitKey::Socket(peer), Readiness::OUT);
+                context.notify(WaitKey::Socket(peer), Readiness::OUT);
             }
         }
     }
 
     /// Notifies `peer` that the other end has closed.
-    fn disconnect_peer(&mut self, peer: SocketId, has_unread: bool, abort: bool) {
+    fn disconnect_peer(&mut self, context: &mut Context, peer: SocketId, has_unread: bool, abort: bool) {
         let Ok(other) = self.socket_mut(peer) else { return };
         other.transport = Transport::None;
         if other.family == AF_UNIX {
             other.is_write_shut = true;
             other.error = (has_unread || abort).then_some(Errno::ECONNRESET).or(other.error);
         } else if has_unread || abort {
-            return self.reset_local_tcp(peer);
+            return self.reset_local_tcp(context, peer);
         }
         other.peer_finished = true;
-        self.notify(WaitKey::Socket(peer), Readiness::ALL);
+        context.notify(WaitKey::Socket(peer), Readiness::ALL);
     }
 
     /// Resets the connections that were not yet accepted, and wakes the waiters.
-    fn stop_listening(&mut self, id: SocketId) {
-        let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.is_listening()) else { return };
+    fn stop_listening(&mut self, context: &mut Context, id: SocketId) {
+        let Some(socket) = self.sockets.get_mut(id).filter(|socket| socket.is_listening()) else { return };
         let state = core::mem::replace(&mut socket.state, SocketState::Idle);
         socket.deferred_syns.clear();
         for &id in core::mem::take(&mut socket.pending_handshakes).iter() {
-            self.close_tcp(id, true);
+            self.close_tcp(context, id, true);
         }
-        self.sockets.update_receiver(id);
+        self.update_receiver(id);
         if let SocketState::Listening { queue, .. } = state {
             for unaccepted in queue {
-                self.release_socket(unaccepted, true);
+                self.release_socket(context, unaccepted, true);
             }
         }
-        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        context.notify(WaitKey::Socket(id), Readiness::ALL);
     }
 
-    pub(crate) fn shut_down_socket(&mut self, id: SocketId, reads: bool, writes: bool) -> Result<(), Errno> {
+    pub(crate) fn shut_down_socket(
+        &mut self,
+        context: &mut Context,
+        id: SocketId,
+        reads: bool,
+        writes: bool,
+    ) -> Result<(), Errno> {
         let socket = self.socket_mut(id)?;
         let is_unconnected = socket.state != SocketState::Connected && socket.remote == Address::None;
         match socket.family {
             AF_UNIX => {}
             AF_NETLINK => return Err(Errno::EOPNOTSUPP),
             // Servers use this to wake a thread that is blocked in `accept`.
-            _ if socket.is_listening() => return if reads { self.disconnect_tcp(id) } else { Ok(()) },
+            _ if socket.is_listening() => return if reads { self.disconnect_tcp(context, id) } else { Ok(()) },
             _ if socket.state == SocketState::Connecting => {
-                return self.disconnect_tcp(id).and_then(|()| self.socket_mut(id)).map(|socket| {
+                return self.disconnect_tcp(context, id).and_then(|()| self.socket_mut(id)).map(|socket| {
                     socket.error = Some(Errno::ECONNRESET);
                 });
             }
@@ -163,90 +170,94 @@ impl Libos {
         socket.is_write_shut |= writes;
         let is_unix = socket.family == AF_UNIX;
         match socket.transport {
-            Transport::Tcp(handle) if writes => self.shutdown_tcp(handle),
+            Transport::Tcp(handle) if writes => self.shutdown_tcp(context, handle),
             Transport::Peer(peer) if socket.kind != SOCK_DGRAM => {
                 let other = self.socket_mut(peer)?;
                 other.peer_finished |= writes;
                 other.is_write_shut |= reads && is_unix;
-                self.notify(WaitKey::Socket(peer), Readiness::ALL);
+                context.notify(WaitKey::Socket(peer), Readiness::ALL);
             }
-            _ if is_unix && reads && socket.kind == SOCK_DGRAM && socket.was_full => self.notify_datagram_senders(id),
+            _ if is_unix && reads && socket.kind == SOCK_DGRAM && socket.was_full => {
+                self.notify_datagram_senders(context, id)
+            }
             _ => {}
         }
-        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        context.notify(WaitKey::Socket(id), Readiness::ALL);
         // An unconnected UDP socket reports an error, and is shut down all the same.
         if is_unconnected && !is_unix { Err(Errno::ENOTCONN) } else { Ok(()) }
     }
 
     /// Aborts a TCP socket's connection or stops its listening, so that it can connect again.
-    pub(crate) fn disconnect_tcp(&mut self, id: SocketId) -> Result<(), Errno> {
-        self.stop_listening(id);
+    pub(crate) fn disconnect_tcp(&mut self, context: &mut Context, id: SocketId) -> Result<(), Errno> {
+        self.stop_listening(context, id);
         let socket = self.socket_mut(id)?;
         let groups = core::mem::take(&mut socket.groups);
-        let fresh = Socket { local: socket.local.clone(), groups, mode: socket.mode, ..socket.new_connection() };
+        let fresh = Socket { local: socket.local.clone(), groups, ..socket.new_connection() };
         let mut old = core::mem::replace(socket, fresh);
-        self.release_flow_control(&mut old);
+        self.release_flow_control(context, &mut old);
         match old.transport {
-            Transport::Tcp(handle) => self.close_tcp(handle, true),
-            Transport::Peer(peer) => self.disconnect_peer(peer, false, true),
+            Transport::Tcp(handle) => self.close_tcp(context, handle, true),
+            Transport::Peer(peer) => self.disconnect_peer(context, peer, false, true),
             _ => {}
         }
-        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        context.notify(WaitKey::Socket(id), Readiness::ALL);
         Ok(())
     }
 
-    pub(crate) fn close_socket(&mut self, id: SocketId) {
+    pub(crate) fn close_socket(&mut self, context: &mut Context, id: SocketId) {
         let Ok(socket) = self.socket(id) else { return };
         let is_unix = socket.family == AF_UNIX;
         let abort = socket.options.aborts_on_close();
-        self.stop_listening(id);
-        self.release_socket(id, abort && !is_unix);
+        self.stop_listening(context, id);
+        self.release_socket(context, id, abort && !is_unix);
         if is_unix {
-            self.note_unix_close();
+            self.note_unix_close(context);
         }
     }
 
     /// Takes back what a socket's connection to a local peer has reserved.
-    fn release_flow_control(&mut self, socket: &mut Socket) {
-        self.sockets.growth.release(socket);
+    fn release_flow_control(&mut self, context: &mut Context, socket: &mut Socket) {
+        self.growth.release(socket);
         if let Some(alarm) = socket.pacing_alarm.take() {
-            self.alarms.cancel(alarm);
+            context.alarms.cancel(alarm);
         }
     }
 
     /// Frees a socket that is not listening. With `abort`, its peer sees a reset.
-    fn release_socket(&mut self, id: SocketId, abort: bool) {
-        let Some(mut socket) = self.sockets.table.remove(id) else { return };
-        self.release_flow_control(&mut socket);
+    fn release_socket(&mut self, context: &mut Context, id: SocketId, abort: bool) {
+        let Some(mut socket) = self.sockets.remove(id) else { return };
+        self.release_flow_control(context, &mut socket);
         if let Some(port) = socket.port() {
-            self.sockets.ports.remove(&(socket.port_space(), port, id));
+            self.ports.remove(&(socket.port_space(), port, id));
         }
         if let Some(key) = socket.receiver_key {
-            self.sockets.receivers.remove(key, id);
+            self.receivers.remove(key, id);
         }
         for &group in socket.groups.keys() {
-            self.remove_member(id, group);
+            self.remove_member(context, id, group);
         }
         if let Address::Unix(name) = &socket.local
-            && self.sockets.by_abstract_name.get(name) == Some(&id)
+            && self.by_abstract_name.get(name) == Some(&id)
         {
-            self.sockets.by_abstract_name.remove(name);
+            self.by_abstract_name.remove(name);
         }
         if let Some(ino) = socket.ino {
-            self.sockets.by_inode.remove(&ino);
-            self.vfs.release_inode(ino);
+            self.by_inode.remove(&ino);
+            context.emit(Event::ReleaseInode(ino));
         }
         let has_unread = !socket.recv_queue.is_empty();
         if socket.kind == SOCK_DGRAM && socket.family == AF_UNIX {
-            self.disconnect_datagram_peers(id, has_unread);
-            self.wake_all(WaitKey::Socket(id));
+            self.disconnect_datagram_peers(context, id, has_unread);
+            context.wake_all(WaitKey::Socket(id));
         }
         match socket.transport {
-            Transport::Peer(peer) if socket.kind != SOCK_DGRAM => self.disconnect_peer(peer, has_unread, abort),
-            Transport::Peer(peer) => _ = self.sockets.datagram_senders.remove(&(peer, id)),
-            Transport::Tcp(handle) => self.close_tcp(handle, abort),
+            Transport::Peer(peer) if socket.kind != SOCK_DGRAM => {
+                self.disconnect_peer(context, peer, has_unread, abort)
+            }
+            Transport::Peer(peer) => _ = self.datagram_senders.remove(&(peer, id)),
+            Transport::Tcp(handle) => self.close_tcp(context, handle, abort),
             Transport::None => {}
         }
-        self.discard_messages(socket.recv_queue);
+        self.discard_messages(context, socket.recv_queue);
     }
 }

@@ -4,7 +4,8 @@
 //!
 //! Source: proc_net(5); Linux, `Documentation/networking/snmp_counter.rst`.
 
-use crate::kernel::Libos;
+use crate::context::Context;
+use crate::net::Network;
 use crate::net::address::{AF_INET, AF_INET6, AF_UNIX};
 use crate::net::counters::LinkCounters;
 use crate::net::netlink::Interface;
@@ -90,9 +91,9 @@ impl Section {
     }
 }
 
-impl Libos {
+impl Network {
     pub(crate) fn link_counters(&self, interface: &Interface) -> LinkCounters {
-        let counters = &self.sockets.counters;
+        let counters = &self.counters;
         match interface.is_loopback() {
             true => LinkCounters { received: counters.loopback, sent: counters.loopback, received_multicast: 0 },
             false => counters.nic,
@@ -123,12 +124,12 @@ impl Libos {
 
     /// `/proc/net/softnet_stat`. Packets wait in no queue, so its other columns are 0.
     pub(crate) fn count_processed_packets(&self) -> String {
-        let counters = &self.sockets.counters;
+        let counters = &self.counters;
         format!("{:08x}{}", (counters.loopback.packets + counters.nic.received.packets) as u32, " 00000000".repeat(12))
     }
 
     fn udp_section(&self, family: u16) -> Section {
-        let counters = &self.sockets.counters;
+        let counters = &self.counters;
         let ip = if family == AF_INET { &counters.v4 } else { &counters.v6 };
         Section::new(
             if family == AF_INET { "Udp" } else { "Udp6" },
@@ -145,13 +146,13 @@ impl Libos {
     }
 
     fn tcp_section(&self) -> Section {
-        let tcp = &self.sockets.counters.tcp;
+        let tcp = &self.counters.tcp;
         let is_established = |socket: &&Socket| {
             socket.kind == SOCK_STREAM
                 && socket.family != AF_UNIX
                 && matches!(self.tcp_state(socket), TcpState::Established | TcpState::CloseWait)
         };
-        let established = self.sockets.table.iter().map(|(_, socket)| socket).filter(is_established).count();
+        let established = self.sockets.iter().map(|(_, socket)| socket).filter(is_established).count();
         Section::new(
             "Tcp",
             &[
@@ -176,7 +177,7 @@ impl Libos {
 
     /// `/proc/net/snmp`. Some readers rely on the order of its columns.
     pub(crate) fn list_ipv4_counters(&self) -> String {
-        let ip = &self.sockets.counters.v4;
+        let ip = &self.counters.v4;
         let general = Section::new(
             "Ip",
             &[
@@ -213,7 +214,7 @@ impl Libos {
 
     /// `/proc/net/snmp6`.
     pub(crate) fn list_ipv6_counters(&self) -> String {
-        let ip = &self.sockets.counters.v6;
+        let ip = &self.counters.v6;
         let general = Section::new(
             "Ip6",
             &[
@@ -243,7 +244,7 @@ impl Libos {
 
     /// `/proc/net/netstat`.
     pub(crate) fn list_extended_counters(&self) -> String {
-        let counters = &self.sockets.counters;
+        let counters = &self.counters;
         let tcp = [
             ("SyncookiesSent", counters.tcp.cookies_sent),
             ("SyncookiesRecv", counters.tcp.cookies_received),
@@ -255,22 +256,22 @@ impl Libos {
     }
 
     /// `/proc/net/sockstat`.
-    pub(crate) fn summarize_ipv4_sockets(&self) -> String {
+    pub(crate) fn summarize_ipv4_sockets(&self, context: &Context) -> String {
         let [tcp, udp, raw] =
             [SOCK_STREAM, SOCK_DGRAM, SOCK_RAW].map(|space| self.listed_sockets(AF_INET, space).count());
         let of_space = |space| {
-            let sockets = self.sockets.table.iter().map(|(_, socket)| socket);
+            let sockets = self.sockets.iter().map(|(_, socket)| socket);
             sockets.filter(move |socket| matches!(socket.family, AF_INET | AF_INET6) && socket.port_space() == space)
         };
         let queued_bytes = |space| of_space(space).map(|socket| socket.recv_queue_bytes).sum::<usize>();
-        let connections = self.sockets.nic.as_ref().map(|nic| &nic.connections);
+        let connections = self.nic.as_ref().map(|nic| &nic.connections);
         let orphans = connections.map_or(0, |it| it.orphan_count());
-        let time_wait = connections.map_or(0, |it| it.time_wait.count(self.now.0));
+        let time_wait = connections.map_or(0, |it| it.time_wait.count(context.now.0));
         let tcp_pages = (queued_bytes(SOCK_STREAM) + connections.map_or(0, |it| it.memory)).div_ceil(PAGE_BYTES);
         format!(
             "sockets: used {}\nTCP: inuse {tcp} orphan {orphans} tw {time_wait} alloc {} mem {tcp_pages}\n\
              UDP: inuse {udp} mem {}\nUDPLITE: inuse 0\nRAW: inuse {raw}\n",
-            self.sockets.table.len(),
+            self.sockets.len(),
             of_space(SOCK_STREAM).count() + orphans,
             queued_bytes(SOCK_DGRAM).div_ceil(PAGE_BYTES),
         )

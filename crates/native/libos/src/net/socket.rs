@@ -7,9 +7,10 @@
 
 use crate::NicConfig;
 use crate::abi::{Errno, abi_structs};
+use crate::context::Context;
 use crate::credentials::Credentials;
 use crate::ids::{Ino, SocketId};
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
 use crate::net::buffers::{MAX_DATAGRAM_BYTES, QueueGrowth};
 use crate::net::counters::Counters;
@@ -29,7 +30,6 @@ use crate::wait_queue::{AlarmId, Readiness};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::ops::RangeInclusive;
 use linux_raw_sys::net::{IPV6_V6ONLY, SOL_IPV6, ucred};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
@@ -122,7 +122,7 @@ pub(crate) struct Socket {
     pub(crate) remote: Address,
     /// The wildcard address that the socket had before `connect` chose a local address.
     pub(crate) wildcard: Option<Ip>,
-    /// Its entry in [`Sockets::receivers`].
+    /// Its entry in [`Network::receivers`].
     pub(super) receiver_key: Option<ReceiverKey>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
@@ -163,8 +163,6 @@ pub(crate) struct Socket {
     pub(super) accepts_cookies_until: u64,
     /// The inode that a UNIX socket is bound to.
     pub(crate) ino: Option<Ino>,
-    /// Permissions, used only by `fstat`.
-    pub(crate) mode: u32,
 }
 
 impl Socket {
@@ -203,7 +201,6 @@ impl Socket {
             deferred_syns: BTreeMap::new(),
             accepts_cookies_until: 0,
             ino: None,
-            mode: 0o777,
         }
     }
 
@@ -276,32 +273,10 @@ impl Socket {
     }
 }
 
-/// All sockets and their bindings.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Sockets {
-    pub(crate) table: Table<Socket, SocketId>,
-    /// UNIX sockets by file and by abstract name.
-    pub(crate) by_inode: BTreeMap<Ino, SocketId>,
-    pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
-    /// Port bindings as port space, port and socket ID.
-    pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
-    pub(super) receivers: Receivers,
-    /// The connected UNIX datagram sockets, each after its peer.
-    pub(super) datagram_senders: BTreeSet<(SocketId, SocketId)>,
-    ephemeral_ports: RangeInclusive<u16>,
-    next_port: u16,
-    /// The members of multicast groups.
-    pub(super) members: BTreeSet<(Group, SocketId)>,
-    pub(super) counters: Counters,
-    pub(super) in_flight: InFlight,
-    pub(super) growth: QueueGrowth,
-    pub(super) nic: Option<Nic>,
-}
-
-impl Sockets {
+impl Network {
     pub(crate) fn new(nic: Option<&NicConfig>, sysctls: &Sysctls, seed: &[u8; 32]) -> Self {
         Self {
-            table: Table::default(),
+            sockets: Table::default(),
             by_inode: BTreeMap::new(),
             by_abstract_name: BTreeMap::new(),
             ports: BTreeSet::new(),
@@ -320,7 +295,7 @@ impl Sockets {
     /// Returns the sockets bound to a port.
     pub(crate) fn bound_to(&self, kind: u32, port: u16) -> impl Iterator<Item = (SocketId, &Socket)> {
         let entries = self.ports.range((kind, port, SocketId::MIN)..=(kind, port, SocketId::MAX));
-        entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
+        entries.filter_map(|&(.., id)| Some((id, self.sockets.get(id)?)))
     }
 
     /// Returns the UNIX datagram sockets connected to `id`, which need not be connected back to them.
@@ -340,19 +315,17 @@ impl Sockets {
         }
         Err(Errno::EADDRINUSE)
     }
-}
 
-impl Libos {
     pub(crate) fn socket(&self, id: SocketId) -> Result<&Socket, Errno> {
-        self.sockets.table.get(id).ok_or(Errno::EBADF)
+        self.sockets.get(id).ok_or(Errno::EBADF)
     }
 
     pub(crate) fn socket_mut(&mut self, id: SocketId) -> Result<&mut Socket, Errno> {
-        self.sockets.table.get_mut(id).ok_or(Errno::EBADF)
+        self.sockets.get_mut(id).ok_or(Errno::EBADF)
     }
 
     pub(super) fn is_at_socket_limit(&self) -> bool {
-        self.sockets.table.len() >= MAX_SOCKETS
+        self.sockets.len() >= MAX_SOCKETS
     }
 
     pub(crate) fn new_socket(&mut self, socket: Socket) -> Result<SocketId, Errno> {
@@ -360,30 +333,30 @@ impl Libos {
             return Err(Errno::ENFILE);
         }
         let raw_address = (socket.icmp == Some(IcmpKind::Raw)).then(|| (Ip::any(socket.family), socket.icmp_version()));
-        let id = self.sockets.table.insert(socket);
+        let id = self.sockets.insert(socket);
         if let Some((any, version)) = raw_address {
             self.take_port(id, any, version.protocol.into())?;
         }
         Ok(id)
     }
 
-    pub(crate) fn is_local_address(&self, ip: Ip) -> bool {
-        let is_on_loopback = ip.is_loopback() && (ip.is_v4() || self.sysctls.has_ipv6_on_loopback);
+    pub(crate) fn is_local_address(&self, context: &Context, ip: Ip) -> bool {
+        let is_on_loopback = ip.is_loopback() && (ip.is_v4() || context.sysctls.has_ipv6_on_loopback);
         is_on_loopback || ip.is_any() || self.routes().is_some_and(|routes| routes.has_address(ip))
     }
 
     /// Returns the source address for packets to `to`.
-    pub(crate) fn source_for(&self, to: Ip) -> Option<Ip> {
+    pub(crate) fn source_for(&self, context: &Context, to: Ip) -> Option<Ip> {
         if to.is_loopback() || to.is_any() {
             let source = Ip::any(if to.is_v4() { AF_INET } else { AF_INET6 }).or_loopback();
-            return self.is_local_address(source).then_some(source);
+            return self.is_local_address(context, source).then_some(source);
         }
         let routes = self.routes()?;
-        if routes.has_address(to) { Some(to) } else { routes.source_for(to, self.now.0) }
+        if routes.has_address(to) { Some(to) } else { routes.source_for(to, context.now.0) }
     }
 
     pub(crate) fn socket_ready(&self, id: SocketId) -> Readiness {
-        let Some(socket) = self.sockets.table.get(id) else { return Readiness::ERR };
+        let Some(socket) = self.sockets.get(id) else { return Readiness::ERR };
         // Linux's UNIX sockets ignore `SO_RCVLOWAT` here.
         let is_short = socket.family != AF_UNIX && self.is_short_of(id, socket.options.low_water());
         Readiness(self.readiness_of(socket).0 & !Readiness::IN.when(is_short).0)
@@ -410,7 +383,7 @@ impl Libos {
                 Readiness::OUT.union(Readiness::HUP).union(reads).union(failed).union(error)
             }
             (_, Transport::Peer(peer)) => {
-                let other = self.sockets.table.get(peer);
+                let other = self.sockets.get(peer);
                 let has_space = other.is_none_or(|other| other.is_writable_with(other.capacity_for(socket)));
                 let writes = Readiness::OUT.when(has_space && socket.pacing_alarm.is_none());
                 reads.union(writes).union(hangup).union(error)
@@ -421,7 +394,7 @@ impl Libos {
 
     /// Returns the readable bytes. For a datagram socket, this is the size of the first message.
     pub(crate) fn socket_readable_bytes(&self, id: SocketId) -> usize {
-        let Some(socket) = self.sockets.table.get(id) else { return 0 };
+        let Some(socket) = self.sockets.get(id) else { return 0 };
         match (socket.transport, socket.kind) {
             (Transport::Tcp(handle), _) => self.tcp(handle).map_or(0, Connection::readable_bytes),
             (_, SOCK_DGRAM) => socket.recv_queue.front().map_or(0, |message| message.bytes.len()),
@@ -442,7 +415,7 @@ impl Libos {
 
     /// Returns whether a stream has some data but less than `wanted` bytes, and can still get more.
     pub(crate) fn is_short_of(&self, id: SocketId, wanted: usize) -> bool {
-        let Some(socket) = self.sockets.table.get(id) else { return false };
+        let Some(socket) = self.sockets.get(id) else { return false };
         if wanted <= 1 {
             return false;
         }
@@ -476,9 +449,9 @@ impl Libos {
     }
 
     /// Returns the deadline from `SO_RCVTIMEO` or `SO_SNDTIMEO`.
-    pub(crate) fn socket_deadline(&self, id: SocketId, is_read: bool) -> Option<VirtTime> {
-        let options = &self.sockets.table.get(id)?.options;
+    pub(crate) fn socket_deadline(&self, context: &Context, id: SocketId, is_read: bool) -> Option<VirtTime> {
+        let options = &self.sockets.get(id)?.options;
         let limit = if is_read { options.receive_timeout_ns } else { options.send_timeout_ns }?;
-        Some(VirtTime(self.now.0.saturating_add(limit)))
+        Some(VirtTime(context.now.0.saturating_add(limit)))
     }
 }

@@ -7,8 +7,9 @@
 //! Source: tcp(7), socket(7).
 
 use crate::abi::Errno;
+use crate::context::Context;
 use crate::ids::SocketId;
-use crate::kernel::Libos;
+use crate::net::Network;
 use crate::net::address::{Address, Ip};
 use crate::net::ip::icmp::{PathError, Problem};
 use crate::net::ip::packet::{Frame, header_len};
@@ -154,33 +155,39 @@ pub(super) fn send_segment(ip: &mut IpLayer, io: &mut Io<'_>, to: Ip, frame: Fra
     ip.send_frame(io, to, frame);
 }
 
-impl Libos {
+impl Network {
     pub(crate) fn tcp(&self, id: u32) -> Option<&Connection> {
-        Some(&self.sockets.nic.as_ref()?.connections.table.get(id)?.tcp)
+        Some(&self.nic.as_ref()?.connections.table.get(id)?.tcp)
     }
 
     fn entry_mut(&mut self, id: u32) -> Option<&mut Entry> {
-        Some(self.sockets.nic.as_mut()?.connections.table.get_mut(id)?)
+        Some(self.nic.as_mut()?.connections.table.get_mut(id)?)
     }
 
     pub(super) fn find_connection(&self, endpoints: &Endpoints) -> Option<u32> {
-        self.sockets.nic.as_ref()?.connections.by_endpoints.get(endpoints).copied()
+        self.nic.as_ref()?.connections.by_endpoints.get(endpoints).copied()
     }
 
-    pub(super) fn is_at_connection_limit(&self) -> bool {
-        let count = self.sockets.nic.as_ref().map_or(0, |nic| nic.connections.table.len());
-        count as u64 >= (self.config.max_memory / BYTES_PER_CONNECTION).max(MIN_CONNECTION_LIMIT)
+    pub(super) fn is_at_connection_limit(&self, context: &Context) -> bool {
+        let count = self.nic.as_ref().map_or(0, |nic| nic.connections.table.len());
+        count as u64 >= (context.config.max_memory / BYTES_PER_CONNECTION).max(MIN_CONNECTION_LIMIT)
     }
 
-    fn is_connection_memory_short(&self) -> bool {
-        let bytes = self.sockets.nic.as_ref().map_or(0, |nic| nic.connections.memory);
-        self.is_memory_short() || bytes as u64 >= self.config.max_memory / 2
+    fn is_connection_memory_short(&self, context: &Context) -> bool {
+        let bytes = self.nic.as_ref().map_or(0, |nic| nic.connections.memory);
+        context.is_memory_short || bytes as u64 >= context.config.max_memory / 2
     }
 
     /// Returns a new connection with the options of `owner`. Chooses its initial sequence number unless one is given.
-    pub(super) fn new_tcp(&self, owner: SocketId, endpoints: Endpoints, sequence: Option<u32>) -> Option<Connection> {
-        let nic = self.sockets.nic.as_ref()?;
-        let now = self.now.0;
+    pub(super) fn new_tcp(
+        &self,
+        context: &Context,
+        owner: SocketId,
+        endpoints: Endpoints,
+        sequence: Option<u32>,
+    ) -> Option<Connection> {
+        let nic = self.nic.as_ref()?;
+        let now = context.now.0;
         let previous = nic.connections.time_wait.get(&endpoints, now);
         let sequence = sequence.or(previous.map(|previous| previous.sequence.wrapping_add(SEQUENCE_GAP)));
         let sequence = sequence.unwrap_or_else(|| initial_sequence(&nic.ip.secret, &endpoints, now));
@@ -189,7 +196,7 @@ impl Libos {
     }
 
     pub(super) fn add_connection(&mut self, tcp: Connection, owner: Owner) -> Option<u32> {
-        let connections = &mut self.sockets.nic.as_mut()?.connections;
+        let connections = &mut self.nic.as_mut()?.connections;
         let endpoints = tcp.endpoints;
         let id = connections.table.insert(Box::new(Entry {
             tcp,
@@ -213,29 +220,30 @@ impl Libos {
     /// Runs an operation on a connection, sends what is due, sets its alarm and notifies its owner.
     pub(super) fn with_connection<T>(
         &mut self,
+        context: &mut Context,
         id: u32,
         operation: impl FnOnce(&mut Connection, u64) -> T,
     ) -> Option<T> {
-        let now = self.now.0;
+        let now = context.now.0;
         let tcp = &mut self.entry_mut(id)?.tcp;
         let before = Status::of(tcp);
         let result = operation(tcp, now);
-        self.update_connection(id, before);
+        self.update_connection(context, id, before);
         Some(result)
     }
 
-    fn update_connection(&mut self, id: u32, before: Status) -> Option<()> {
-        let nic = self.sockets.nic.as_mut()?;
-        let now = self.now.0;
+    fn update_connection(&mut self, context: &mut Context, id: u32, before: Status) -> Option<()> {
+        let nic = self.nic.as_mut()?;
+        let now = context.now.0;
         let connections = &mut nic.connections;
-        let outputs = self.outputs.len();
+        let outputs = context.outputs.len();
         let entry = connections.table.get_mut(id)?;
         let tcp = &mut entry.tcp;
         let owner = entry.owner;
-        let counters = &mut self.sockets.counters;
+        let counters = &mut self.counters;
         let retransmitted = tcp.retransmitted_segments();
         let burst = &mut connections.burst;
-        burst.renew(self.syscall_count, self.config.max_memory, now);
+        burst.renew(context.syscall_count, context.config.max_memory, now);
         // A closed connection sends one last segment, and may be about to be removed.
         let may_wait = tcp.phase != Phase::Closed;
         while !(may_wait && burst.is_full())
@@ -244,16 +252,16 @@ impl Libos {
             burst.add_frame(frame.len());
             send_segment(
                 &mut nic.ip,
-                &mut Io { now, outputs: &mut self.outputs, counters },
+                &mut Io { now, outputs: &mut context.outputs, counters },
                 tcp.endpoints.remote.0,
                 frame,
             );
         }
         counters.tcp.segments_retransmitted += tcp.retransmitted_segments() - retransmitted;
         // A connection that has sent something goes behind those that have not.
-        let next_turn = burst.ends_at.saturating_add(u64::from(self.outputs.len() > outputs));
+        let next_turn = burst.ends_at.saturating_add(u64::from(context.outputs.len() > outputs));
         let wake_at = if may_wait && burst.is_full() { Some(next_turn) } else { tcp.poll_timeout() };
-        update_alarm(&mut self.alarms, &mut entry.alarm, wake_at, Alarm::Tcp(id));
+        update_alarm(&mut context.alarms, &mut entry.alarm, wake_at, Alarm::Tcp(id));
         if tcp.has_urgent_ack() && !burst.is_full() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
             connections.urgent_acks.push(id);
         }
@@ -284,18 +292,27 @@ impl Libos {
             connections.urgent_acks.retain(|&other| other != id);
         }
         // A request for a neighbor needs the IP layer's alarm.
-        if self.outputs.len() > outputs {
-            self.with_ip(|_, _| ());
+        if context.outputs.len() > outputs {
+            self.with_ip(context, |_, _| ());
         }
         match owner {
-            Owner::Listener(listener) if after.phase != Phase::SynReceived => self.finish_handshake(id, listener),
-            Owner::Socket(socket) => self.notify_owner(socket, before, after, error),
+            Owner::Listener(listener) if after.phase != Phase::SynReceived => {
+                self.finish_handshake(context, id, listener)
+            }
+            Owner::Socket(socket) => self.notify_owner(context, socket, before, after, error),
             _ => {}
         }
         Some(())
     }
 
-    fn notify_owner(&mut self, owner: SocketId, before: Status, after: Status, error: Option<Errno>) {
+    fn notify_owner(
+        &mut self,
+        context: &mut Context,
+        owner: SocketId,
+        before: Status,
+        after: Status,
+        error: Option<Errno>,
+    ) {
         let mut events = Readiness::IN.when(after.readable_bytes > before.readable_bytes);
         events = events.union(Readiness::OUT.when(after.is_writable && !before.is_writable));
         if (after.phase, after.is_receive_closed) != (before.phase, before.is_receive_closed)
@@ -310,154 +327,158 @@ impl Libos {
             events = Readiness::ALL;
         }
         if events.0 != 0 {
-            self.notify(WaitKey::Socket(owner), events);
+            context.notify(WaitKey::Socket(owner), events);
         }
     }
 
-    pub(super) fn receive_segment(&mut self, datagram: &Datagram<'_>) {
+    pub(super) fn receive_segment(&mut self, context: &mut Context, datagram: &Datagram<'_>) {
         let Some((segment, payload)) = Segment::parse(&datagram.payload) else { return };
-        self.sockets.counters.tcp.segments_received += 1;
+        self.counters.tcp.segments_received += 1;
         let from = datagram.header.from;
         let to = datagram.header.to;
         let endpoints = Endpoints { local: (to, segment.to_port), remote: (from, segment.from_port) };
         let Some(id) = self.find_connection(&endpoints) else {
-            return self.receive_unmatched_segment(endpoints, &segment, payload);
+            return self.receive_unmatched_segment(context, endpoints, &segment, payload);
         };
-        if let Some(nic) = &mut self.sockets.nic
+        if let Some(nic) = &mut self.nic
             && let Some(entry) = nic.connections.table.get_mut(id)
             && let Owner::Listener(listener) = entry.owner
-            && self.sockets.table.get(listener).is_some_and(|socket| self.now.0 < socket.accepts_cookies_until)
+            && self.sockets.get(listener).is_some_and(|socket| context.now.0 < socket.accepts_cookies_until)
         {
-            entry.tcp.adopt_cookie(&nic.ip.secret, &segment, self.now.0);
+            entry.tcp.adopt_cookie(&nic.ip.secret, &segment, context.now.0);
         }
-        self.deliver_segment(id, &segment, payload);
-        if self.runnable_count() == 0 {
-            self.send_urgent_acks();
-        }
+        self.deliver_segment(context, id, &segment, payload);
     }
 
     /// Passes a segment to its connection, within the limits on memory.
-    pub(super) fn deliver_segment(&mut self, id: u32, segment: &Segment, payload: &[u8]) {
-        let is_memory_short = self.is_connection_memory_short();
-        self.with_connection(id, |tcp, now| {
+    pub(super) fn deliver_segment(&mut self, context: &mut Context, id: u32, segment: &Segment, payload: &[u8]) {
+        let is_memory_short = self.is_connection_memory_short(context);
+        self.with_connection(context, id, |tcp, now| {
             tcp.set_memory_short(is_memory_short);
             tcp.handle_segment(segment, payload, now);
         });
-        self.limit_out_of_order_data();
+        self.limit_out_of_order_data(context);
     }
 
-    pub(crate) fn limit_out_of_order_data(&mut self) {
-        let Some(nic) = &self.sockets.nic else { return };
-        let limit = (self.config.max_memory / GAP_MEMORY_DIVISOR).max(MIN_GAP_LIMIT_BYTES) as usize;
+    pub(crate) fn limit_out_of_order_data(&mut self, context: &mut Context) {
+        let Some(nic) = &self.nic else { return };
+        let limit = (context.config.max_memory / GAP_MEMORY_DIVISOR).max(MIN_GAP_LIMIT_BYTES) as usize;
         if nic.connections.gap_bytes > limit {
             // Going well below the limit makes this search rare.
             for id in nic.connections.largest_gaps(limit / 2) {
-                self.with_connection(id, |tcp, _| tcp.discard_out_of_order_data());
+                self.with_connection(context, id, |tcp, _| tcp.discard_out_of_order_data());
             }
         }
-        while self.is_connection_memory_short()
-            && let Some(id) = self.sockets.nic.as_mut().and_then(|nic| nic.connections.with_gaps.pop_first())
+        while self.is_connection_memory_short(context)
+            && let Some(id) = self.nic.as_mut().and_then(|nic| nic.connections.with_gaps.pop_first())
         {
-            self.with_connection(id, |tcp, _| tcp.discard_out_of_order_data());
+            self.with_connection(context, id, |tcp, _| tcp.discard_out_of_order_data());
         }
     }
 
     /// Sends the acknowledgements that peers may be waiting for. Call it when no response is about to carry them.
-    pub(crate) fn send_urgent_acks(&mut self) {
-        while let Some(id) = self.sockets.nic.as_mut().and_then(|nic| nic.connections.urgent_acks.pop()) {
+    pub(crate) fn send_urgent_acks(&mut self, context: &mut Context) {
+        while let Some(id) = self.nic.as_mut().and_then(|nic| nic.connections.urgent_acks.pop()) {
             let Some(entry) = self.entry_mut(id) else { continue };
             entry.is_in_urgent_acks = false;
             if entry.tcp.has_urgent_ack() {
-                self.with_connection(id, Connection::acknowledge);
+                self.with_connection(context, id, Connection::acknowledge);
             }
         }
     }
 
-    pub(crate) fn handle_tcp_alarm(&mut self, id: u32) {
+    pub(crate) fn handle_tcp_alarm(&mut self, context: &mut Context, id: u32) {
         if let Some(entry) = self.entry_mut(id) {
             entry.alarm = None;
         }
-        self.with_connection(id, Connection::handle_timeout);
+        self.with_connection(context, id, Connection::handle_timeout);
     }
 
-    pub(super) fn handle_tcp_error(&mut self, error: &PathError) {
+    pub(super) fn handle_tcp_error(&mut self, context: &mut Context, error: &PathError) {
         let &PathError { problem, local, remote, sequence, .. } = error;
-        let now = self.now.0;
+        let now = context.now.0;
         let Some(id) = self.find_connection(&Endpoints { local, remote }) else { return };
-        if self.with_connection(id, |tcp, now| tcp.handle_problem(problem, sequence, now)) == Some(true)
+        if self.with_connection(context, id, |tcp, now| tcp.handle_problem(problem, sequence, now)) == Some(true)
             && let Problem::TooBig(mtu) = problem
         {
-            self.with_ip(|ip, _| ip.routes.reduce_path_mtu(remote.0, mtu, now));
+            self.with_ip(context, |ip, _| ip.routes.reduce_path_mtu(remote.0, mtu, now));
         }
     }
 
     fn connections_where(&self, is_wanted: impl Fn(&Endpoints) -> bool) -> Vec<u32> {
-        let all = self.sockets.nic.iter().flat_map(|nic| &nic.connections.by_endpoints);
+        let all = self.nic.iter().flat_map(|nic| &nic.connections.by_endpoints);
         all.filter(|(endpoints, _)| is_wanted(endpoints)).map(|(_, id)| *id).collect()
     }
 
     /// Probes the connections through a neighbor that has announced its address. It may be a restarted peer, or another
     /// NAT gateway than before.
-    pub(super) fn probe_connections_via(&mut self, neighbor: Ip) {
+    pub(super) fn probe_connections_via(&mut self, context: &mut Context, neighbor: Ip) {
         for id in
             self.connections_where(|it| self.routes().and_then(|routes| routes.next_hop(it.remote.0)) == Some(neighbor))
         {
-            self.with_connection(id, Connection::acknowledge);
+            self.with_connection(context, id, Connection::acknowledge);
         }
     }
 
     /// Makes every connection retransmit and acknowledge at once.
-    pub(super) fn resume_connections(&mut self) {
+    pub(super) fn resume_connections(&mut self, context: &mut Context) {
         for id in self.connections_where(|_| true) {
-            self.with_connection(id, Connection::handle_link_up);
+            self.with_connection(context, id, Connection::handle_link_up);
         }
     }
 
     /// Starts connecting to an external peer.
-    pub(crate) fn connect_tcp(&mut self, owner: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
+    pub(crate) fn connect_tcp(
+        &mut self,
+        context: &mut Context,
+        owner: SocketId,
+        ip: Ip,
+        port: u16,
+    ) -> Result<(), Errno> {
         if ip.is_multicast() {
             return Err(Errno::ENETUNREACH);
         }
-        let source = self.source_for(ip).ok_or(Errno::ENETUNREACH)?;
-        if self.is_at_connection_limit() {
+        let source = self.source_for(context, ip).ok_or(Errno::ENETUNREACH)?;
+        if self.is_at_connection_limit(context) {
             return Err(Errno::ENOBUFS);
         }
         let local_port = self.autobind(owner)?;
         // The address that an earlier, failed attempt has chosen is no binding.
         let bound = self.socket(owner).map(|socket| socket.wildcard.or(socket.ip()))?;
         let source = bound.filter(|bound| !bound.is_any()).unwrap_or(source);
-        if source.is_v4() != ip.is_v4() || !self.is_local_address(source) {
+        if source.is_v4() != ip.is_v4() || !self.is_local_address(context, source) {
             return Err(Errno::ENETUNREACH);
         }
         let endpoints = Endpoints { local: (source, local_port), remote: (ip, port) };
         if self.find_connection(&endpoints).is_some() {
             return Err(Errno::EADDRNOTAVAIL);
         }
-        let tcp = self.new_tcp(owner, endpoints, None).ok_or(Errno::ENETUNREACH)?;
+        let tcp = self.new_tcp(context, owner, endpoints, None).ok_or(Errno::ENETUNREACH)?;
         let id = self.add_connection(tcp, Owner::Socket(owner)).ok_or(Errno::ENETUNREACH)?;
-        self.sockets.counters.tcp.active_opens += 1;
+        self.counters.tcp.active_opens += 1;
         let socket = self.socket_mut(owner)?;
         socket.transport = Transport::Tcp(id);
         socket.state = SocketState::Connecting;
         socket.wildcard = bound.filter(Ip::is_any);
         socket.local = Address::Inet(source, local_port);
         socket.remote = Address::Inet(ip, port);
-        self.with_connection(id, |_, _| ());
+        self.with_connection(context, id, |_, _| ());
         Ok(())
     }
 
     /// Passes a socket's options to its connection, if it has one.
-    pub(crate) fn apply_tcp_options(&mut self, owner: SocketId) {
+    pub(crate) fn apply_tcp_options(&mut self, context: &mut Context, owner: SocketId) {
         if let Ok(&Socket { transport: Transport::Tcp(id), ref options, remote: Address::Inet(to, _), .. }) =
             self.socket(owner)
         {
             let settings = settings(options, to);
-            self.with_connection(id, |tcp, _| tcp.configure(&settings));
+            self.with_connection(context, id, |tcp, _| tcp.configure(&settings));
         }
     }
 
     pub(crate) fn receive_tcp(
         &mut self,
+        context: &mut Context,
         owner: SocketId,
         id: u32,
         max: usize,
@@ -465,8 +486,11 @@ impl Libos {
     ) -> Result<Option<Message>, Errno> {
         let tcp = self.tcp(id).ok_or(Errno::ENOTCONN)?;
         if tcp.readable_bytes() > 0 {
-            let bytes =
-                if peek { Some(tcp.peek(max)) } else { self.with_connection(id, |tcp, now| tcp.read(max, now)) };
+            let bytes = if peek {
+                Some(tcp.peek(max))
+            } else {
+                self.with_connection(context, id, |tcp, now| tcp.read(max, now))
+            };
             return Ok(bytes.map(|bytes| Message { bytes, ..Message::default() }));
         }
         let is_at_end = tcp.is_receive_closed();
@@ -478,7 +502,13 @@ impl Libos {
         Ok((is_at_end || socket.is_read_shut).then(Message::default))
     }
 
-    pub(crate) fn send_tcp(&mut self, owner: SocketId, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+    pub(crate) fn send_tcp(
+        &mut self,
+        context: &mut Context,
+        owner: SocketId,
+        id: u32,
+        bytes: &[u8],
+    ) -> Result<usize, Errno> {
         let socket = self.socket_mut(owner)?;
         if let Some(error) = socket.error.take() {
             return Err(error);
@@ -486,7 +516,7 @@ impl Libos {
         if socket.state == SocketState::Connecting {
             return Ok(0);
         }
-        let is_memory_short = self.is_connection_memory_short();
+        let is_memory_short = self.is_connection_memory_short(context);
         let write = |tcp: &mut Connection, now| {
             // Space must not appear here: the caller has measured it, and waits for a notification if it is used up.
             if is_memory_short {
@@ -494,7 +524,7 @@ impl Libos {
             }
             (!tcp.is_send_closed()).then(|| tcp.write(bytes, now))
         };
-        self.with_connection(id, write).flatten().ok_or(Errno::EPIPE)
+        self.with_connection(context, id, write).flatten().ok_or(Errno::EPIPE)
     }
 
     pub(crate) fn tcp_ready(&self, socket: &Socket, id: u32) -> Readiness {
@@ -509,12 +539,12 @@ impl Libos {
         reads.union(writes).union(Readiness::HUP.when(tcp.is_send_closed() && read_closed))
     }
 
-    pub(crate) fn shutdown_tcp(&mut self, id: u32) {
-        self.with_connection(id, Connection::shut_down);
+    pub(crate) fn shutdown_tcp(&mut self, context: &mut Context, id: u32) {
+        self.with_connection(context, id, Connection::shut_down);
     }
 
-    pub(crate) fn close_tcp(&mut self, id: u32, reset: bool) {
+    pub(crate) fn close_tcp(&mut self, context: &mut Context, id: u32, reset: bool) {
         self.set_connection_owner(id, Owner::Orphan);
-        self.with_connection(id, |tcp, now| if reset { tcp.abort() } else { tcp.close(now) });
+        self.with_connection(context, id, |tcp, now| if reset { tcp.abort() } else { tcp.close(now) });
     }
 }

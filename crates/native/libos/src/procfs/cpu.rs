@@ -4,8 +4,7 @@
 //! Source: proc_cpuinfo(5); Intel SDM, volume 2, `CPUID`; Linux, `Documentation/ABI/testing/sysfs-devices-system-cpu`.
 
 use crate::cpu_mask::format_list;
-use crate::kernel::Libos;
-use crate::node::SystemFile::{self, Generated, Link, Number, OfDevice, Text};
+use crate::procfs::system::SystemFile::{self, Generated, Link, Number, OfDevice, Text};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -42,8 +41,8 @@ const FLAGS: [(u32, usize, &str); 6] = [
     (7, ECX, "- avx512vbmi - - - - avx512_vbmi2 - gfni vaes vpclmulqdq avx512_vnni avx512_bitalg - avx512_vpopcntdq"),
 ];
 
-pub(super) const ALL_AS_LIST: SystemFile = Generated(|os| format_list(os.cpus.all()));
-pub(super) const ALL_AS_MASK: SystemFile = Generated(|os| format!("{:x}", os.cpus.all()));
+pub(super) const ALL_AS_LIST: SystemFile = Generated(|os| format_list(os.tasks.cpus().all()));
+pub(super) const ALL_AS_MASK: SystemFile = Generated(|os| format!("{:x}", os.tasks.cpus().all()));
 
 fn mask_of(cpu: u32) -> SystemFile {
     OfDevice(|_, cpu| format!("{:x}", 1u64 << cpu), cpu as usize)
@@ -112,40 +111,31 @@ pub(crate) fn all_cache_files(cpus: u32, cpuid: impl Fn(u32, u32) -> [u32; 4]) -
     all
 }
 
-impl Libos {
-    /// Sets what `/proc` and `/sys` show of the CPU. Call it before [`Libos::start`]. `cpuid` returns `eax`, `ebx`,
-    /// `ecx` and `edx` of the guest's CPU for a leaf and a subleaf.
-    pub fn describe_cpu(&mut self, cpuid: impl Fn(u32, u32) -> [u32; 4]) {
-        self.set_cpu_info(|leaf| cpuid(leaf, 0));
-        self.add_system_files(&all_cache_files(self.config.cpus, cpuid));
-    }
-
-    fn set_cpu_info(&mut self, cpuid: impl Fn(u32) -> [u32; 4]) {
-        let text = |words: &[u32]| String::from(String::from_utf8_lossy(words.as_bytes()).trim_matches(['\0', ' ']));
-        let [level, b, c, d] = cpuid(0);
-        let [signature, ..] = cpuid(1);
-        let vendor = text(&[b, d, c]);
-        let name = text([2, 3, 4].map(|leaf| cpuid(EXTENDED + leaf)).as_flattened());
-        let field = |shift: u32, bits: u32| signature >> shift & ((1 << bits) - 1);
-        let family = field(8, 4) + field(20, 8);
-        let model = field(16, 4) << 4 | field(4, 4);
-        let stepping = field(0, 4);
-        let present = FLAGS.iter().flat_map(|&(leaf, register, names)| {
-            let bits = cpuid(leaf)[register];
-            names.split(' ').enumerate().filter(move |(bit, name)| bits >> bit & 1 != 0 && *name != "-")
-        });
-        let flags = present.map(|(_, name)| name).collect::<Vec<_>>().join(" ");
-        let cpus = self.config.cpus;
-        // `rdtsc` counts nanoseconds.
-        let describe = |cpu: u32| {
-            format!(
-                "processor\t: {cpu}\nvendor_id\t: {vendor}\ncpu family\t: {family}\nmodel\t\t: {model}\n\
-                 model name\t: {name}\nstepping\t: {stepping}\ncpu MHz\t\t: 1000.000\nphysical id\t: 0\n\
-                 siblings\t: {cpus}\ncore id\t\t: {cpu}\ncpu cores\t: {cpus}\napicid\t\t: {cpu}\n\
-                 initial apicid\t: {cpu}\nfpu\t\t: yes\nfpu_exception\t: yes\ncpuid level\t: {level}\nwp\t\t: yes\n\
-                 flags\t\t: {flags}\nbogomips\t: 2000.00\nclflush size\t: 64\ncache_alignment\t: 64\n\n"
-            )
-        };
-        self.cpu_info = (0..cpus).map(describe).collect();
-    }
+/// Returns the text of `/proc/cpuinfo`.
+pub(crate) fn cpu_info(cpus: u32, cpuid: impl Fn(u32) -> [u32; 4]) -> String {
+    let text = |words: &[u32]| String::from(String::from_utf8_lossy(words.as_bytes()).trim_matches(['\0', ' ']));
+    let [level, b, c, d] = cpuid(0);
+    let [signature, ..] = cpuid(1);
+    let vendor = text(&[b, d, c]);
+    let name = text([2, 3, 4].map(|leaf| cpuid(EXTENDED + leaf)).as_flattened());
+    let field = |shift: u32, bits: u32| signature >> shift & ((1 << bits) - 1);
+    let family = field(8, 4) + field(20, 8);
+    let model = field(16, 4) << 4 | field(4, 4);
+    let stepping = field(0, 4);
+    let present = FLAGS.iter().flat_map(|&(leaf, register, names)| {
+        let bits = cpuid(leaf)[register];
+        names.split(' ').enumerate().filter(move |(bit, name)| bits >> bit & 1 != 0 && *name != "-")
+    });
+    let flags = present.map(|(_, name)| name).collect::<Vec<_>>().join(" ");
+    // `rdtsc` counts nanoseconds.
+    let describe = |cpu: u32| {
+        format!(
+            "processor\t: {cpu}\nvendor_id\t: {vendor}\ncpu family\t: {family}\nmodel\t\t: {model}\n\
+             model name\t: {name}\nstepping\t: {stepping}\ncpu MHz\t\t: 1000.000\nphysical id\t: 0\n\
+             siblings\t: {cpus}\ncore id\t\t: {cpu}\ncpu cores\t: {cpus}\napicid\t\t: {cpu}\n\
+             initial apicid\t: {cpu}\nfpu\t\t: yes\nfpu_exception\t: yes\ncpuid level\t: {level}\nwp\t\t: yes\n\
+             flags\t\t: {flags}\nbogomips\t: 2000.00\nclflush size\t: 64\ncache_alignment\t: 64\n\n"
+        )
+    };
+    (0..cpus).map(describe).collect()
 }

@@ -8,7 +8,7 @@ use crate::fs::block_statistics::{DeviceStatistics, SECTOR_BYTES, device_minor, 
 use crate::kernel::Libos;
 use crate::net::counters::LinkCounters;
 use crate::net::netlink::{Interface, QUEUE_LENGTH};
-use crate::node::SystemFile::{self, Link, Number, OfDevice, Text};
+use crate::procfs::system::SystemFile::{self, Link, Number, OfDevice, Text};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -30,11 +30,11 @@ const ZERO_COUNTERS: [&str; 9] = [
 ];
 
 fn interface(os: &Libos, index: usize) -> Interface {
-    os.interfaces().nth(index).expect("only existing interfaces have files")
+    os.network.interfaces().nth(index).expect("only existing interfaces have files")
 }
 
 fn counters(os: &Libos, index: usize) -> LinkCounters {
-    os.link_counters(&interface(os, index))
+    os.network.link_counters(&interface(os, index))
 }
 
 fn interface_files(index: usize) -> Vec<(&'static str, SystemFile)> {
@@ -65,7 +65,7 @@ fn interface_files(index: usize) -> Vec<(&'static str, SystemFile)> {
 }
 
 fn statistics(os: &Libos, volume: usize) -> &DeviceStatistics {
-    os.block_statistics.of(&os.config.volumes[volume])
+    os.fs.block_statistics().of(&os.context.config.volumes[volume])
 }
 
 fn volume_files(volume: usize) -> Vec<(&'static str, SystemFile)> {
@@ -77,8 +77,8 @@ fn volume_files(volume: usize) -> Vec<(&'static str, SystemFile)> {
         ("queue/physical_block_size", Number(pollux_volume::BLOCK_BYTES)),
         ("removable", Number(0)),
         ("ro", Number(0)),
-        ("size", file(|os, volume| (os.config.volumes[volume].bytes / SECTOR_BYTES).to_string())),
-        ("stat", file(|os, volume| statistics(os, volume).fields(os.now))),
+        ("size", file(|os, volume| (os.context.config.volumes[volume].bytes / SECTOR_BYTES).to_string())),
+        ("stat", file(|os, volume| statistics(os, volume).fields(os.context.now))),
     ])
 }
 
@@ -102,15 +102,20 @@ pub(super) fn device_files(config: &LibosConfig) -> Vec<(String, SystemFile)> {
 /// `/proc/diskstats`.
 pub(super) fn disk_statistics(os: &mut Libos) -> String {
     let line = |volume| {
-        format!("   0 {:7} {} {}\n", device_minor(volume), device_name(volume), statistics(os, volume).fields(os.now))
+        format!(
+            "   0 {:7} {} {}\n",
+            device_minor(volume),
+            device_name(volume),
+            statistics(os, volume).fields(os.context.now)
+        )
     };
-    (0..os.config.volumes.len()).map(line).collect()
+    (0..os.context.config.volumes.len()).map(line).collect()
 }
 
 /// `/proc/partitions`.
 pub(super) fn partitions(os: &mut Libos) -> String {
     let mut text = String::from("major minor  #blocks  name\n\n");
-    for (index, volume) in os.config.volumes.iter().enumerate() {
+    for (index, volume) in os.context.config.volumes.iter().enumerate() {
         text += &format!("   0  {:7} {:10} {}\n", device_minor(index), volume.bytes / 1024, device_name(index));
     }
     text
@@ -131,5 +136,5 @@ pub(super) fn cgroup_io(os: &mut Libos) -> String {
             discards.requests
         )
     };
-    (0..os.config.volumes.len()).map(line).collect()
+    (0..os.context.config.volumes.len()).map(line).collect()
 }

@@ -2,7 +2,6 @@
 //!
 //! Source: proc_pid_stat(5), proc_pid_status(5), proc_pid_maps(5) and their siblings.
 
-use super::check_inspectable;
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{Backend, TaskId};
@@ -268,26 +267,26 @@ impl Libos {
         file: ProcessFile,
         backend: &mut dyn Backend,
     ) -> Result<Vec<u8>, Errno> {
-        let process = self.processes.get(&subject.pid).ok_or(Errno::ESRCH)?;
+        let process = self.tasks.process(subject.pid).ok_or(Errno::ESRCH)?;
         let no_space = AddressSpace::default();
         let space = if process.exit_status.is_none() {
-            self.spaces.get(&process.space).unwrap_or(&no_space)
+            self.memory.space(process.space).unwrap_or(&no_space)
         } else {
             &no_space
         };
-        let task = self.tasks.get(&subject.thread.unwrap_or(TaskId(subject.pid)));
-        let view = View { subject, process, task, space, cpus: self.cpus.all() };
+        let task = self.tasks.task(subject.thread.unwrap_or(TaskId(subject.pid)));
+        let view = View { subject, process, task, space, cpus: self.tasks.cpus().all() };
         let container = container_of(subject.pid);
         let program = &process.program;
         let mut read = |range: Range<u64>| {
             let len = if process.exit_status.is_none() { range.end - range.start } else { 0 };
-            self.read_memory(process.space, range.start, len, backend)
+            self.memory.read_memory(&self.fs, process.space, range.start, len, backend)
         };
         if matches!(
             file,
             ProcessFile::Auxv | ProcessFile::Environment | ProcessFile::Io | ProcessFile::Maps | ProcessFile::Smaps
         ) {
-            check_inspectable(self, subject.pid)?;
+            self.tasks.check_inspectable(subject.pid)?;
         }
         Ok(match file {
             ProcessFile::Auxv => return Ok(program.auxv.as_bytes().to_vec()),
@@ -305,7 +304,8 @@ impl Libos {
             ProcessFile::Cpuset => "/\n".into(),
             ProcessFile::Children => {
                 let is_child = |child: &&Process| subject.thread.is_none_or(|id| id == child.parent_thread);
-                self.processes
+                self.tasks
+                    .processes()
                     .children_of(subject.pid)
                     .filter(is_child)
                     .map(|child| format!("{} ", local_id(child.id)))
@@ -334,7 +334,7 @@ impl Libos {
             ProcessFile::Statm => view.statm(),
             ProcessFile::Status => view.status(),
             ProcessFile::TimerSlack => {
-                let task = self.tasks.get(&self.timer_slack_owner(subject)?).ok_or(Errno::ESRCH)?;
+                let task = self.tasks.task(self.timer_slack_owner(subject)?).ok_or(Errno::ESRCH)?;
                 format!("{}\n", task.scheduling.timer_slack_ns)
             }
             ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Memory | ProcessFile::Root => return Err(Errno::EINVAL),
@@ -344,19 +344,19 @@ impl Libos {
 
     fn render_fd_info(&self, process: &Process, fd: u32) -> Option<String> {
         let fd = process.fds.get(fd as usize).copied()??;
-        let file = self.files.get(fd.file)?;
-        let mount = self.file_system(Node::Open(fd.file)).mount_id();
+        let file = self.fs.file(fd.file)?;
+        let mount = self.fs.file_system(&self.context, &self.tasks, Node::Open(fd.file)).mount_id();
         let flags = file.flags | if fd.close_on_exec { O_CLOEXEC } else { 0 };
-        let details = if let FileKind::Inotify(id) = file.kind { self.describe_watches(id) } else { String::new() };
+        let details = if let FileKind::Inotify(id) = file.kind { self.fs.describe_watches(id) } else { String::new() };
         Some(format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{mount}\n{details}", file.offset))
     }
 
     /// Returns the thread whose timer slack the running thread reads or changes.
     fn timer_slack_owner(&self, subject: Subject) -> Result<TaskId, Errno> {
         let id = subject.thread.unwrap_or(TaskId(subject.pid));
-        let caller = self.current.ok_or(Errno::ESRCH)?;
+        let caller = self.tasks.current_task().ok_or(Errno::ESRCH)?;
         if id != caller {
-            self.credentials_of(self.process_of(caller.0))?.require(CAP_SYS_NICE)?;
+            self.tasks.credentials_of(self.tasks.process_of(caller.0))?.require(CAP_SYS_NICE)?;
         }
         Ok(id)
     }
@@ -372,12 +372,12 @@ impl Libos {
         let text = core::str::from_utf8(bytes).unwrap_or_default().trim_matches(['\0', '\n', ' ']);
         match file {
             ProcessFile::Comm if caller == subject.pid => {
-                self.tasks.get_mut(&subject.thread.unwrap_or(TaskId(caller))).ok_or(Errno::ESRCH)?.set_name(bytes);
+                self.tasks.task_mut(subject.thread.unwrap_or(TaskId(caller))).ok_or(Errno::ESRCH)?.set_name(bytes);
             }
             ProcessFile::OomScoreAdj => {
-                check_inspectable(self, subject.pid)?;
-                let may_lower = self.credentials_of(caller)?.has(CAP_SYS_RESOURCE);
-                let current = &mut self.processes.get_mut(&subject.pid).ok_or(Errno::ESRCH)?.oom_score_adj;
+                self.tasks.check_inspectable(subject.pid)?;
+                let may_lower = self.tasks.credentials_of(caller)?.has(CAP_SYS_RESOURCE);
+                let current = &mut self.tasks.process_mut(subject.pid).ok_or(Errno::ESRCH)?.oom_score_adj;
                 *current = match text.parse() {
                     Ok(score @ -1000..0) if score < *current && !may_lower => return Err(Errno::EACCES),
                     Ok(score @ -1000..=1000) => score,
@@ -385,18 +385,18 @@ impl Libos {
                 };
             }
             ProcessFile::CoredumpFilter => {
-                check_inspectable(self, subject.pid)?;
+                self.tasks.check_inspectable(subject.pid)?;
                 let filter = match text.strip_prefix("0x") {
                     Some(digits) => u32::from_str_radix(digits, 16),
                     None => u32::from_str_radix(text, if text.starts_with('0') { 8 } else { 10 }),
                 };
-                self.processes.get_mut(&subject.pid).ok_or(Errno::ESRCH)?.core_filter =
+                self.tasks.process_mut(subject.pid).ok_or(Errno::ESRCH)?.core_filter =
                     filter.map_err(|_| Errno::EINVAL)? & CORE_FILTER_BITS;
             }
             ProcessFile::TimerSlack => {
                 let slack_ns = text.parse().map_err(|_| Errno::EINVAL)?;
                 let id = self.timer_slack_owner(subject)?;
-                self.tasks.get_mut(&id).ok_or(Errno::ESRCH)?.scheduling.set_timer_slack(slack_ns);
+                self.tasks.task_mut(id).ok_or(Errno::ESRCH)?.scheduling.set_timer_slack(slack_ns);
             }
             _ => return Err(Errno::EINVAL),
         }
@@ -405,14 +405,14 @@ impl Libos {
 
     pub(crate) fn render_mounts(&self, container: usize, as_mountinfo: bool) -> String {
         let mut text = String::new();
-        for (id @ MountId(number), mount) in self.vfs.mounts.of_container(container) {
-            let Some(path) = self.vfs.path_of(Node::File(mount.root, id)) else { continue };
+        for (id @ MountId(number), mount) in self.fs.vfs().mounts.of_container(container) {
+            let Some(path) = self.fs.vfs().path_of(Node::File(mount.root, id)) else { continue };
             let path = escape_path(&path);
             let kind = mount.kind.name();
             let access = if mount.is_read_only { "ro" } else { "rw" };
             let no_exec = if mount.allows_exec { "" } else { ",noexec" };
             let parent = if let Some(Node::File(_, MountId(parent))) = mount.point { parent } else { 0 };
-            let minor = self.vfs.get(mount.root).map_or(0, |root| root.minor);
+            let minor = self.fs.vfs().get(mount.root).map_or(0, |root| root.minor);
             let root = escape_path(&mount.subpath);
             text += &match as_mountinfo {
                 true => format!(
@@ -436,7 +436,7 @@ impl Libos {
             let sharing = if vma.is_shared() { 's' } else { 'p' };
             let (ino, offset) = vma.file.unwrap_or_default();
             let (device, number) =
-                self.vfs.get(ino).map_or((0, 0), |inode| (inode.minor, crate::fs::volume::id_of(ino)));
+                self.fs.vfs().get(ino).map_or((0, 0), |inode| (inode.minor, crate::fs::volume::id_of(ino)));
             let path = if ino == 0 {
                 vma.name.as_str().into()
             } else {
@@ -472,11 +472,12 @@ impl Libos {
 
     fn mapped_path(&self, container: usize, ino: Ino) -> Vec<u8> {
         let open = || {
-            self.files
+            self.fs
+                .open_files()
                 .iter()
                 .find(|(_, file)| matches!(file.node, Some(Node::File(other, _)) if other == ino))
                 .map(|(_, file)| file.path.clone())
         };
-        self.vfs.path_in(container, ino).or_else(open).unwrap_or_else(|| b"(deleted)".to_vec())
+        self.fs.vfs().path_in(container, ino).or_else(open).unwrap_or_else(|| b"(deleted)".to_vec())
     }
 }

@@ -29,9 +29,9 @@ impl Reader<'_> {
     pub(super) fn sockets(&mut self) -> QueryResult<Vec<view::Socket>> {
         let os = self.os;
         let mut users = BTreeMap::<SocketId, Vec<SocketUser>>::new();
-        for process in os.processes.values() {
+        for process in os.tasks.processes().values() {
             for (fd, entry) in (0..).zip(process.fds.iter()) {
-                if let Some(FileKind::Socket(id)) = entry.and_then(|entry| Some(&os.files.get(entry.file)?.kind)) {
+                if let Some(FileKind::Socket(id)) = entry.and_then(|entry| Some(&os.fs.file(entry.file)?.kind)) {
                     users.entry(*id).or_default().push(SocketUser {
                         comm: self.text(self.name(process))?,
                         pid: process.id,
@@ -40,7 +40,7 @@ impl Reader<'_> {
                 }
             }
         }
-        let sockets = os.sockets.table.iter().filter(|(_, socket)| socket.family != AF_NETLINK);
+        let sockets = os.network.all_sockets().filter(|(_, socket)| socket.family != AF_NETLINK);
         sockets.map(|(id, socket)| self.socket(id, socket, users.remove(&id).unwrap_or_default())).collect()
     }
 
@@ -55,15 +55,15 @@ impl Reader<'_> {
         };
         let (received, unsent) = match &socket.state {
             SocketState::Listening { queue, backlog } => (queue.len(), *backlog),
-            _ => (self.os.socket_readable_bytes(id), self.os.socket_unsent_bytes(id).unwrap_or(0)),
+            _ => (self.os.network.socket_readable_bytes(id), self.os.network.socket_unsent_bytes(id).unwrap_or(0)),
         };
         let traffic = match socket.transport {
-            Transport::Tcp(handle) => self.os.tcp(handle).map(|connection| connection.traffic()),
+            Transport::Tcp(handle) => self.os.network.tcp(handle).map(|connection| connection.traffic()),
             _ => (kind == "tcp").then_some(socket.local_traffic),
         };
         Ok(view::Socket {
             kind: kind.into(),
-            state: TCP_STATES[self.os.tcp_state(socket) as usize].into(),
+            state: TCP_STATES[self.os.network.tcp_state(socket) as usize].into(),
             received: received as u64,
             unsent: unsent as u64,
             local: self.text(format_address(&socket.local, socket.family).as_bytes())?,

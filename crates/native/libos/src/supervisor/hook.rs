@@ -6,15 +6,12 @@
 //! Source: Kubernetes' documentation, "Container Lifecycle Hooks".
 
 use crate::abi::Errno;
-use crate::backend::Backend;
 use crate::container::{Hook, StartFailure};
-use crate::exec_agent::ExecSpec;
-use crate::fs::file::{FileKind, O_RDWR};
-use crate::fs::vfs::Device;
+use crate::context::Context;
 use crate::ids::{container_of, first_pid};
-use crate::kernel::Libos;
-use crate::task::descriptors::Fd;
-use crate::task::signal::{self, SIGKILL, SigInfo};
+use crate::supervisor::{Containers, Start};
+use crate::task::Tasks;
+use crate::task::signal::{SIGKILL, SigInfo};
 use alloc::format;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
@@ -24,7 +21,7 @@ use serde::{Deserialize, Serialize};
 const EXIT_CANNOT_EXECUTE: i32 = 126;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum HookKind {
+pub(crate) enum HookKind {
     PostStart,
     PreStop,
 }
@@ -78,84 +75,94 @@ impl Hooks {
     }
 }
 
-impl Libos {
+impl Containers {
     fn hook_state(&mut self, container: usize, kind: HookKind) -> &mut HookState {
-        self.containers.list[container].hooks.state_mut(kind)
+        self.list[container].hooks.state_mut(kind)
     }
 
     /// Starts the hooks of a running container that are due, and ends the sleeps that are over.
-    pub(super) fn advance_hooks(&mut self, container: usize, backend: &mut dyn Backend) {
+    pub(super) fn advance_hooks(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        container: usize,
+        due: &mut Vec<Start>,
+    ) {
         for kind in HookKind::ALL {
             if *self.hook_state(container, kind) == HookState::Due {
-                self.start_hook(container, kind, backend);
+                self.start_hook(context, tasks, container, kind, due);
             }
             if let HookState::Sleeping { until } = *self.hook_state(container, kind)
-                && until <= self.now
+                && until <= context.now
             {
-                self.end_hook(container, kind, 0);
+                self.end_hook(context, tasks, container, kind, 0);
             }
         }
     }
 
-    fn start_hook(&mut self, container: usize, kind: HookKind, backend: &mut dyn Backend) {
-        let config = &self.config.containers[container];
+    fn start_hook(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        container: usize,
+        kind: HookKind,
+        due: &mut Vec<Start>,
+    ) {
+        let config = &context.config.containers[container];
         let hook = match kind {
             HookKind::PostStart => config.post_start.clone(),
             HookKind::PreStop => config.pre_stop.clone(),
         };
         match hook {
-            None => self.end_hook(container, kind, 0),
+            None => self.end_hook(context, tasks, container, kind, 0),
             Some(Hook::Sleep { duration_ns }) => {
-                let until = VirtTime(self.now.0.saturating_add(duration_ns));
+                let until = VirtTime(context.now.0.saturating_add(duration_ns));
                 *self.hook_state(container, kind) = HookState::Sleeping { until };
             }
-            Some(Hook::Command(args)) => match self.spawn_hook(container, args, backend) {
-                Ok(pid) => *self.hook_state(container, kind) = HookState::Running { pid },
-                Err(_) => self.end_hook(container, kind, EXIT_CANNOT_EXECUTE),
-            },
+            Some(Hook::Command(args)) => due.push(Start::Hook { container, kind, args }),
         }
-    }
-
-    /// Creates a process whose standard streams are `/dev/null`, and returns its PID.
-    fn spawn_hook(&mut self, container: usize, args: Vec<Vec<u8>>, backend: &mut dyn Backend) -> Result<u32, Errno> {
-        let path = b"/dev/null";
-        // The stream also works if the container has removed the file.
-        let node = self.vfs.find(container, path).ok();
-        let file = self.open_file(FileKind::Device(Device::Null), O_RDWR, node, path.to_vec())?;
-        let spec = ExecSpec { container, args, ..ExecSpec::default() };
-        let pid = self.spawn_agent_process(spec, false, backend).inspect_err(|_| self.close_file(file))?;
-        if let Some(process) = self.processes.get_mut(&pid) {
-            process.fds = [Fd { file, close_on_exec: false }; 3].into_iter().collect();
-            self.files.add_ref(file);
-            self.files.add_ref(file);
-        }
-        Ok(pid)
     }
 
     /// Ends the hook that the process `pid` has run, if any, with a shell's `status`.
-    pub(crate) fn report_hook_exit(&mut self, pid: u32, status: i32) {
+    pub(crate) fn report_hook_exit(&mut self, context: &mut Context, tasks: &mut Tasks, pid: u32, status: i32) {
         let container = container_of(pid);
         for kind in HookKind::ALL {
             if *self.hook_state(container, kind) == (HookState::Running { pid }) {
-                self.end_hook(container, kind, status);
+                self.end_hook(context, tasks, container, kind, status);
             }
         }
     }
 
-    fn end_hook(&mut self, container: usize, kind: HookKind, status: i32) {
+    fn end_hook(&mut self, context: &mut Context, tasks: &mut Tasks, container: usize, kind: HookKind, status: i32) {
         *self.hook_state(container, kind) = HookState::Ended;
         if status != 0 {
-            self.write_notice(Some(container), &format!("the {} hook has exited with status {status}", kind.name()));
+            context.write_notice(Some(container), &format!("the {} hook has exited with status {status}", kind.name()));
         }
         match kind {
-            HookKind::PreStop => self.send_stop_signal(container),
-            HookKind::PostStart if status == 0 => self.complete_container_start(container),
+            HookKind::PreStop => self.send_stop_signal(context, tasks, container),
+            HookKind::PostStart if status == 0 => self.complete_container_start(context, container),
             // The stop may have caused the failure, and the first process keeps its time to exit.
-            HookKind::PostStart if self.containers.list[container].is_stopping => {}
+            HookKind::PostStart if self.list[container].is_stopping => {}
             HookKind::PostStart => {
                 self.mark_start_failed(container, StartFailure::PostStart);
-                signal::send_to_process(self, first_pid(container), SigInfo::kernel(SIGKILL));
+                tasks.send_to_process(context, first_pid(container), SigInfo::kernel(SIGKILL));
             }
+        }
+    }
+
+    /// Notes the process that runs the command of a hook, or why there is none.
+    pub(crate) fn mark_hook_spawned(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        container: usize,
+        kind: HookKind,
+        pid: Result<u32, Errno>,
+    ) {
+        assert!(*self.hook_state(container, kind) == HookState::Due, "a hook is spawned once");
+        match pid {
+            Ok(pid) => *self.hook_state(container, kind) = HookState::Running { pid },
+            Err(_) => self.end_hook(context, tasks, container, kind, EXIT_CANNOT_EXECUTE),
         }
     }
 }

@@ -9,13 +9,13 @@
 mod hook;
 
 use crate::abi::time::NS_PER_SECOND;
-use crate::backend::Backend;
+use crate::backend::TaskId;
 use crate::container::{Condition, ContainerAction, ContainerReport, Dependency, Phase, RestartPolicy, StartFailure};
+use crate::context::Context;
 use crate::fs::user::User;
-use crate::ids::{container_of, first_pid};
-use crate::kernel::Libos;
-use crate::supervisor::hook::{HookState, Hooks};
-use crate::task::process::Process;
+use crate::ids::{PID_MAX, container_of, first_pid, global_id};
+use crate::supervisor::hook::{HookKind, HookState, Hooks};
+use crate::task::Tasks;
 use crate::task::signal::{self, SIGKILL, SIGTERM, SigInfo};
 use crate::wait_queue::{Alarm, AlarmId};
 use alloc::format;
@@ -32,6 +32,11 @@ const STABLE_RUN_NS: u64 = 10 * NS_PER_SECOND;
 const DHCP_TIMEOUT_NS: u64 = 5 * NS_PER_SECOND;
 /// The exit status of a container whose dependency has exited without meeting its condition.
 const EXIT_DEPENDENCY_FAILED: i32 = 1;
+/// After a wrap-around, PIDs start here.
+const RESERVED_PIDS: u32 = 300;
+
+/// Exit status when a volume cannot be used.
+const EXIT_VOLUME_FAILED: i32 = 1;
 
 /// What has been requested of a container, beyond its restart policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,7 +48,7 @@ enum Request {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Container {
+struct Container {
     report: ContainerReport,
     request: Option<Request>,
     /// When it has last started or exited.
@@ -107,14 +112,25 @@ struct Shutdown {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Containers {
-    pub(crate) list: Vec<Container>,
+    list: Vec<Container>,
     /// The mounts of the volumes are attached.
-    pub(crate) has_volumes: bool,
+    has_volumes: bool,
     is_waiting_for_network: bool,
     shutdown: Option<Shutdown>,
     /// Something has happened after which a container may have to start or stop.
     has_event: bool,
     alarm: Option<AlarmId>,
+    /// The status with which the machine exits, once it is known.
+    exit_status: Option<i32>,
+    is_powered_off: bool,
+}
+
+/// A process that must be spawned.
+pub(crate) enum Start {
+    /// The first process of a container.
+    Container(usize),
+    /// The command of a hook. The outcome goes to [`Containers::mark_hook_spawned`].
+    Hook { container: usize, kind: HookKind, args: Vec<Vec<u8>> },
 }
 
 impl Containers {
@@ -125,6 +141,8 @@ impl Containers {
             is_waiting_for_network: false,
             shutdown: None,
             has_event: true,
+            exit_status: None,
+            is_powered_off: false,
             alarm: None,
         }
     }
@@ -149,72 +167,56 @@ impl Containers {
         self.has_event = true;
     }
 
-    /// Returns the user and group of a container's first process, or root's while they are unknown.
-    pub(crate) fn owner_of(&self, container: usize) -> (u32, u32) {
-        self.list[container].user.as_ref().map_or((0, 0), User::owner)
-    }
-}
-
-impl Libos {
-    /// Returns the state of each container.
-    pub fn container_reports(&self) -> impl Iterator<Item = ContainerReport> {
-        self.containers.list.iter().map(|container| container.report)
-    }
-
-    /// Returns the container of the running thread, or the first one.
-    pub(crate) fn current_container(&self) -> usize {
-        self.current.map_or(0, |id| container_of(id.0))
-    }
-
-    pub(crate) fn processes_in(&self, container: usize) -> impl Iterator<Item = &Process> {
-        let pids =
-            self.processes.keys_from(first_pid(container)).take_while(move |&pid| container_of(pid) == container);
-        pids.filter_map(|pid| self.processes.get(&pid))
-    }
-
-    /// Returns the number of threads in a container. A zombie counts as one.
-    pub(crate) fn task_count(&self, container: usize) -> usize {
-        self.processes_in(container).map(|process| process.tasks.len().max(1)).sum()
+    /// See [`crate::Libos::container_reports`].
+    pub(crate) fn container_reports(&self) -> impl Iterator<Item = ContainerReport> {
+        self.list.iter().map(|container| container.report)
     }
 
     /// Keeps the containers from starting until DHCP assigns an address or times out.
-    pub(crate) fn wait_for_network(&mut self) {
-        self.containers.is_waiting_for_network = true;
-        self.containers.alarm = Some(self.alarms.set(VirtTime(self.now.0 + DHCP_TIMEOUT_NS), Alarm::Containers));
+    pub(crate) fn wait_for_network(&mut self, context: &mut Context) {
+        self.is_waiting_for_network = true;
+        self.alarm = Some(context.alarms.set(VirtTime(context.now.0 + DHCP_TIMEOUT_NS), Alarm::Containers));
     }
 
     /// Stops all containers, each after those that depend on it. The host stops the machine after `timeout_ns`.
-    pub(crate) fn shut_containers_down(&mut self, timeout_ns: Option<u64>) {
-        let deadline = timeout_ns.map(|ns| VirtTime(self.now.0.saturating_add(ns)));
-        self.containers.shutdown = Some(Shutdown { deadline });
-        self.containers.is_waiting_for_network = false;
-        self.containers.has_event = true;
-        for container in &mut self.containers.list {
+    pub(crate) fn shut_containers_down(&mut self, context: &mut Context, tasks: &mut Tasks, timeout_ns: Option<u64>) {
+        let deadline = timeout_ns.map(|ns| VirtTime(context.now.0.saturating_add(ns)));
+        self.shutdown = Some(Shutdown { deadline });
+        self.is_waiting_for_network = false;
+        self.has_event = true;
+        for container in &mut self.list {
             container.is_stopping = false;
         }
-        self.signal_containers_without_dependents();
+        self.signal_containers_without_dependents(context, tasks);
     }
 
     /// Sends a signal to a container's first process. A plain workload that has not started yet exits, as that process
     /// would.
-    pub(crate) fn signal_container(&mut self, index: usize, number: u32) {
-        let Some(container) = self.containers.list.get_mut(index) else { return };
+    pub(crate) fn signal_container(&mut self, context: &mut Context, tasks: &mut Tasks, index: usize, number: u32) {
+        let Some(container) = self.list.get_mut(index) else { return };
         if container.is_running() {
-            signal::send_to_process(self, first_pid(index), SigInfo::kernel(number));
-        } else if self.config.containers[index].name.is_empty() && !container.has_run_before() {
+            tasks.send_to_process(context, first_pid(index), SigInfo::kernel(number));
+        } else if context.config.containers[index].name.is_empty() && !container.has_run_before() {
             container.report.exit_status = Some(128 + number as i32);
-            self.shut_containers_down(None);
+            self.shut_containers_down(context, tasks, None);
         }
     }
 
     /// Applies a request of the host. A first process that it asks to exit is killed after `timeout_ns`.
-    pub(crate) fn control_container(&mut self, index: usize, action: ContainerAction, timeout_ns: u64) {
-        let is_shutting_down = self.containers.shutdown.is_some();
+    pub(crate) fn control_container(
+        &mut self,
+        context: &mut Context,
+        tasks: &mut Tasks,
+        index: usize,
+        action: ContainerAction,
+        timeout_ns: u64,
+    ) {
+        let is_shutting_down = self.shutdown.is_some();
         if is_shutting_down {
             return;
         }
-        let Some(container) = self.containers.list.get_mut(index) else { return };
-        self.containers.has_event = true;
+        let Some(container) = self.list.get_mut(index) else { return };
+        self.has_event = true;
         let request = match action {
             ContainerAction::Stop => Request::Stop,
             ContainerAction::Start if container.is_running() && container.request.is_none() => return,
@@ -226,7 +228,7 @@ impl Libos {
                 container.report.is_healthy = Some(is_healthy);
                 if is_healthy
                     || container.request.is_some()
-                    || self.config.containers[index].restart == RestartPolicy::No
+                    || context.config.containers[index].restart == RestartPolicy::No
                 {
                     return;
                 }
@@ -235,7 +237,7 @@ impl Libos {
         };
         container.request = Some(request);
         if container.is_running() {
-            self.ask_to_exit(index, Some(VirtTime(self.now.0.saturating_add(timeout_ns))));
+            self.ask_to_exit(context, tasks, index, Some(VirtTime(context.now.0.saturating_add(timeout_ns))));
         } else {
             container.report.phase = if request == Request::Stop { Phase::Stopped } else { Phase::Waiting };
             container.report.failures = 0;
@@ -244,97 +246,102 @@ impl Libos {
     }
 
     /// Sends the stop signal to a running container, after its pre-stop hook.
-    fn ask_to_exit(&mut self, index: usize, kill_at: Option<VirtTime>) {
-        let container = &mut self.containers.list[index];
+    fn ask_to_exit(&mut self, context: &mut Context, tasks: &mut Tasks, index: usize, kill_at: Option<VirtTime>) {
+        let container = &mut self.list[index];
         container.kill_at = container.kill_at.into_iter().chain(kill_at).min();
         if container.is_stopping {
             return;
         }
         container.is_stopping = true;
-        let shutdown_deadline = self.containers.shutdown.and_then(|shutdown| shutdown.deadline);
-        let has_time = [container.kill_at, shutdown_deadline].into_iter().flatten().all(|time| time > self.now);
-        let has_program = self.processes.get(&first_pid(index)).is_some_and(|first| first.exec_count > 0);
-        let has_hook = self.config.containers[index].pre_stop.is_some();
+        let shutdown_deadline = self.shutdown.and_then(|shutdown| shutdown.deadline);
+        let has_time = [container.kill_at, shutdown_deadline].into_iter().flatten().all(|time| time > context.now);
+        let has_program = tasks.process(first_pid(index)).is_some_and(|first| first.exec_count > 0);
+        let has_hook = context.config.containers[index].pre_stop.is_some();
         match container.hooks.pre_stop {
             HookState::NotStarted if has_hook && has_time && has_program => {
                 container.hooks.pre_stop = HookState::Due;
-                self.containers.has_event = true;
+                self.has_event = true;
             }
-            HookState::NotStarted | HookState::Ended => self.send_stop_signal(index),
+            HookState::NotStarted | HookState::Ended => self.send_stop_signal(context, tasks, index),
             // The end of the hook sends the signal.
             HookState::Due | HookState::Running { .. } | HookState::Sleeping { .. } => {}
         }
     }
 
-    pub(super) fn send_stop_signal(&mut self, index: usize) {
-        let number = self.config.containers[index].stop_signal.filter(|&number| signal::bit(number) != 0);
-        signal::send_to_process(self, first_pid(index), SigInfo::kernel(number.unwrap_or(SIGTERM)));
+    pub(super) fn send_stop_signal(&mut self, context: &mut Context, tasks: &mut Tasks, index: usize) {
+        let number = context.config.containers[index].stop_signal.filter(|&number| signal::bit(number) != 0);
+        tasks.send_to_process(context, first_pid(index), SigInfo::kernel(number.unwrap_or(SIGTERM)));
     }
 
     /// Continues a shutdown. A container that delays its dependencies gets half of the remaining time.
-    fn signal_containers_without_dependents(&mut self) {
-        let Some(Shutdown { deadline }) = self.containers.shutdown else { return };
-        for index in 0..self.containers.list.len() {
-            let is_running = |other: usize| self.containers.list.get(other).is_some_and(Container::is_running);
-            let dependencies = |of: usize| self.config.containers[of].dependencies.iter().map(|it| it.container);
-            let is_needed = (0..self.containers.list.len())
-                .any(|other| is_running(other) && dependencies(other).any(|it| it == index));
+    fn signal_containers_without_dependents(&mut self, context: &mut Context, tasks: &mut Tasks) {
+        let Some(Shutdown { deadline }) = self.shutdown else { return };
+        for index in 0..self.list.len() {
+            let is_running = |other: usize| self.list.get(other).is_some_and(Container::is_running);
+            let dependencies = |of: usize| context.config.containers[of].dependencies.iter().map(|it| it.container);
+            let is_needed =
+                (0..self.list.len()).any(|other| is_running(other) && dependencies(other).any(|it| it == index));
             if is_running(index) && !is_needed {
                 let deadline = if dependencies(index).any(is_running) { deadline } else { None };
-                self.ask_to_exit(index, deadline.map(|deadline| VirtTime(self.now.0.midpoint(deadline.0))));
+                self.ask_to_exit(
+                    context,
+                    tasks,
+                    index,
+                    deadline.map(|deadline| VirtTime(context.now.0.midpoint(deadline.0))),
+                );
             }
         }
     }
 
     /// Records that the first process of a container exists.
-    pub(crate) fn mark_container_started(&mut self, index: usize) {
-        let container = &mut self.containers.list[index];
-        let has_hook = self.config.containers[index].post_start.is_some();
+    pub(crate) fn mark_container_started(&mut self, context: &Context, index: usize) {
+        let container = &mut self.list[index];
+        let has_hook = context.config.containers[index].post_start.is_some();
         container.report.phase = if has_hook { Phase::Starting } else { Phase::Running };
         container.report.starts = container.report.starts.saturating_add(1);
         container.request = None;
-        container.changed_at = self.now;
+        container.changed_at = context.now;
         container.is_stopping = false;
         container.next_pid = 2;
-        self.containers.has_event = true;
+        self.has_event = true;
     }
 
     /// Records that the first process of a container has loaded its program.
-    pub(crate) fn mark_program_loaded(&mut self, index: usize) {
-        let container = &mut self.containers.list[index];
+    pub(crate) fn mark_program_loaded(&mut self, context: &Context, index: usize) {
+        let container = &mut self.list[index];
         match container.report.phase {
             Phase::Starting => {
                 container.hooks.post_start = HookState::Due;
-                self.containers.has_event = true;
+                self.has_event = true;
             }
-            Phase::Running => self.complete_container_start(index),
+            Phase::Running => self.complete_container_start(context, index),
             // The process has exited while it loaded the program.
             Phase::Waiting | Phase::Exited | Phase::Stopped => {}
         }
     }
 
     /// Lets the containers start that wait until this one has started.
-    pub(super) fn complete_container_start(&mut self, index: usize) {
-        let container = &mut self.containers.list[index];
+    pub(super) fn complete_container_start(&mut self, context: &Context, index: usize) {
+        let container = &mut self.list[index];
         container.report.phase = Phase::Running;
         container.report.start_failure = None;
         container.has_started = true;
         // A poll would needlessly end the first quantum of a plain workload.
-        self.containers.has_event |= self.config.containers.len() > 1;
+        self.has_event |= context.config.containers.len() > 1;
     }
 
     pub(crate) fn mark_start_failed(&mut self, index: usize, failure: StartFailure) {
-        self.containers.list[index].report.start_failure = Some(failure);
+        self.list[index].report.start_failure = Some(failure);
     }
 
     /// Records that the first process of a container has exited with a shell's `status`.
-    pub(crate) fn mark_container_exited(&mut self, index: usize, status: i32) {
-        let container = &mut self.containers.list[index];
-        let policy = self.config.containers[index].restart;
+    pub(crate) fn mark_container_exited(&mut self, context: &Context, index: usize, status: i32) {
+        let container = &mut self.list[index];
+        let policy = context.config.containers[index].restart;
         let restarts = policy == RestartPolicy::Always || policy == RestartPolicy::OnFailure && status != 0;
         container.report.phase = match container.request {
             Some(Request::Stop) => Phase::Stopped,
-            _ if self.containers.shutdown.is_some() => Phase::Exited,
+            _ if self.shutdown.is_some() => Phase::Exited,
             None if !restarts => Phase::Exited,
             _ => Phase::Waiting,
         };
@@ -350,99 +357,196 @@ impl Libos {
                 (2 * container.restart_delay_ns).clamp(MIN_RESTART_DELAY_NS, MAX_RESTART_DELAY_NS);
         }
         container.report.exit_status = Some(status);
-        container.changed_at = self.now;
+        container.changed_at = context.now;
         container.kill_at = None;
         // The processes of the hooks are killed with the others.
         container.hooks = Hooks::default();
-        self.containers.has_event = true;
+        self.has_event = true;
         self.exit_if_containers_are_done();
     }
 
     /// Records that a process other than the first one has exited.
     pub(crate) fn mark_process_exited(&mut self, pid: u32) {
-        self.containers.has_event |= !self.containers.list[container_of(pid)].is_running();
+        self.has_event |= !self.list[container_of(pid)].is_running();
     }
 
     /// Ends the machine with the earliest status other than 0, if no container can run again.
     fn exit_if_containers_are_done(&mut self) {
-        let is_shutting_down = self.containers.shutdown.is_some();
+        let is_shutting_down = self.shutdown.is_some();
         let is_done = |container: &Container| {
             container.report.phase == Phase::Exited || is_shutting_down && !container.is_running()
         };
-        if self.exit_status.is_none() && self.containers.list.iter().all(is_done) {
+        if self.exit_status.is_none() && self.list.iter().all(is_done) {
             let has_failed = |container: &&Container| {
                 container.report.phase != Phase::Stopped && container.report.exit_status.unwrap_or(0) != 0
             };
-            let first = self.containers.list.iter().filter(has_failed).min_by_key(|container| container.changed_at);
+            let first = self.list.iter().filter(has_failed).min_by_key(|container| container.changed_at);
             self.exit_status = Some(first.and_then(|container| container.report.exit_status).unwrap_or(0));
         }
     }
 
     /// Acts on the deadlines and the dependencies of all containers, and returns those that must start now.
-    pub(crate) fn advance_containers(&mut self, backend: &mut dyn Backend) -> Vec<usize> {
-        self.containers.has_event = false;
-        self.signal_containers_without_dependents();
+    pub(crate) fn advance_containers(&mut self, context: &mut Context, tasks: &mut Tasks) -> Vec<Start> {
+        self.has_event = false;
+        self.signal_containers_without_dependents(context, tasks);
         let mut due = Vec::new();
-        for index in 0..self.containers.list.len() {
-            if self.containers.list[index].is_running() {
-                self.advance_hooks(index, backend);
-                self.advance_running_container(index);
+        for index in 0..self.list.len() {
+            if self.list[index].is_running() {
+                self.advance_hooks(context, tasks, index, &mut due);
+                self.advance_running_container(context, tasks, index);
                 continue;
             }
-            let remaining: Vec<u32> = self.processes_in(index).map(|process| process.id).collect();
+            let remaining: Vec<u32> = tasks.processes_in(index).map(|process| process.id).collect();
             for &pid in &remaining {
-                signal::send_to_process(self, pid, SigInfo::kernel(SIGKILL));
+                tasks.send_to_process(context, pid, SigInfo::kernel(SIGKILL));
             }
-            let container = &self.containers.list[index];
-            let may_start = container.report.phase == Phase::Waiting && self.containers.shutdown.is_none();
+            let container = &self.list[index];
+            let may_start = container.report.phase == Phase::Waiting && self.shutdown.is_none();
             if may_start
                 && remaining.is_empty()
-                && container.restart_time() <= self.now
-                && self.check_dependencies(index)
+                && container.restart_time() <= context.now
+                && self.check_dependencies(context, index)
             {
-                due.push(index);
+                due.push(Start::Container(index));
             }
         }
         self.exit_if_containers_are_done();
-        let deadlines = self.containers.list.iter().filter_map(Container::next_deadline);
-        let next = deadlines.filter(|&time| time > self.now).min();
-        if let Some(alarm) = self.containers.alarm.take() {
-            self.alarms.cancel(alarm);
+        let deadlines = self.list.iter().filter_map(Container::next_deadline);
+        let next = deadlines.filter(|&time| time > context.now).min();
+        if let Some(alarm) = self.alarm.take() {
+            context.alarms.cancel(alarm);
         }
-        self.containers.alarm = next.map(|time| self.alarms.set(time, Alarm::Containers));
+        self.alarm = next.map(|time| context.alarms.set(time, Alarm::Containers));
         due
     }
 
-    fn advance_running_container(&mut self, index: usize) {
-        let container = &mut self.containers.list[index];
-        if container.stable_time() <= self.now {
+    fn advance_running_container(&mut self, context: &mut Context, tasks: &mut Tasks, index: usize) {
+        let container = &mut self.list[index];
+        if container.stable_time() <= context.now {
             container.restart_delay_ns = 0;
             container.report.failures = 0;
         }
-        if container.kill_at.take_if(|time| *time <= self.now).is_some() {
-            signal::send_to_process(self, first_pid(index), SigInfo::kernel(SIGKILL));
+        if container.kill_at.take_if(|time| *time <= context.now).is_some() {
+            tasks.send_to_process(context, first_pid(index), SigInfo::kernel(SIGKILL));
         }
     }
 
     /// Returns whether a waiting container may start. Gives up on it if a dependency can no longer meet its condition.
-    fn check_dependencies(&mut self, index: usize) -> bool {
-        let list = &self.containers.list;
+    fn check_dependencies(&mut self, context: &mut Context, index: usize) -> bool {
+        let list = &self.list;
         if list[index].has_run_before() || list[index].request.is_some() {
             return true;
         }
         let is_unmet = |it: &&Dependency| list.get(it.container).is_some_and(|other| !other.meets(it.condition));
         let unmet: Vec<usize> =
-            self.config.containers[index].dependencies.iter().filter(is_unmet).map(|it| it.container).collect();
+            context.config.containers[index].dependencies.iter().filter(is_unmet).map(|it| it.container).collect();
         if let Some(&failed) = unmet.iter().find(|&&other| list[other].report.phase == Phase::Exited) {
-            let message = format!("cannot start: its dependency {} has exited", self.config.containers[failed].name);
-            self.write_notice(Some(index), &message);
-            let container = &mut self.containers.list[index];
+            let message = format!("cannot start: its dependency {} has exited", context.config.containers[failed].name);
+            context.write_notice(Some(index), &message);
+            let container = &mut self.list[index];
             container.report.phase = Phase::Exited;
             container.report.exit_status = Some(EXIT_DEPENDENCY_FAILED);
             // The exit status of the dependency goes first.
-            container.changed_at = VirtTime(self.now.0 + 1);
-            self.containers.has_event = true;
+            container.changed_at = VirtTime(context.now.0 + 1);
+            self.has_event = true;
         }
         unmet.is_empty()
+    }
+
+    /// Returns an unused global ID in a container that runs.
+    pub(crate) fn allocate_pid(&mut self, tasks: &Tasks, index: usize) -> u32 {
+        loop {
+            let container = &mut self.list[index];
+            let number = container.next_pid;
+            container.next_pid = if number + 1 >= PID_MAX { RESERVED_PIDS } else { number + 1 };
+            let id = global_id(first_pid(index), number);
+            if !tasks.has_task(TaskId(id)) && !tasks.processes().uses_id(id) {
+                return id;
+            }
+        }
+    }
+
+    /// Returns the status with which the machine exits, once it is known.
+    #[inline]
+    pub(crate) fn exit_status(&self) -> Option<i32> {
+        self.exit_status
+    }
+
+    /// Ends the machine with `status`, whatever its containers do.
+    pub(crate) fn abort(&mut self, status: i32) {
+        self.exit_status = Some(status);
+    }
+
+    /// Ends the machine because a volume has failed. The status of an earlier failure stays.
+    pub(crate) fn abort_for_volume(&mut self) {
+        self.exit_status = self.exit_status.filter(|&status| status != 0).or(Some(EXIT_VOLUME_FAILED));
+    }
+
+    /// Notes that the machine has powered off. Returns `false` if it has done so before.
+    pub(crate) fn mark_powered_off(&mut self) -> bool {
+        assert!(self.exit_status.is_some(), "the machine powers off after it has exited");
+        !core::mem::replace(&mut self.is_powered_off, true)
+    }
+
+    /// Notes that the containers have their volumes. Returns `false` if they have had them before.
+    pub(crate) fn mark_volumes_attached(&mut self) -> bool {
+        !core::mem::replace(&mut self.has_volumes, true)
+    }
+
+    pub(crate) fn is_container_running(&self, index: usize) -> bool {
+        self.list.get(index).is_some_and(Container::is_running)
+    }
+
+    pub(crate) fn has_run_before(&self, index: usize) -> bool {
+        self.list[index].has_run_before()
+    }
+
+    /// Returns the user of a container, once it has been looked up.
+    pub(crate) fn user_of(&self, index: usize) -> Option<&User> {
+        self.list[index].user.as_ref()
+    }
+
+    pub(crate) fn set_user(&mut self, index: usize, user: User) {
+        self.list[index].user = Some(user);
+    }
+
+    /// Returns the number that a container will try first for its next thread.
+    pub(crate) fn next_pid(&self, index: usize) -> u32 {
+        self.list[index].next_pid
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{context, tasks};
+
+    #[test]
+    fn failed_container_restarts_after_a_delay_that_doubles() {
+        let mut context = context();
+        context.config.containers[0].restart = RestartPolicy::OnFailure;
+        let mut tasks = tasks(0);
+        let mut containers = Containers::new(1);
+        for delay_ns in [MIN_RESTART_DELAY_NS, 2 * MIN_RESTART_DELAY_NS] {
+            assert!(matches!(containers.advance_containers(&mut context, &mut tasks)[..], [Start::Container(0)]));
+            containers.mark_container_started(&context, 0);
+            containers.mark_container_exited(&context, 0, 1);
+            assert!(containers.advance_containers(&mut context, &mut tasks).is_empty());
+            context.now.0 += delay_ns;
+            assert_eq!(context.alarms.next_deadline(), Some(context.now));
+        }
+        containers.mark_container_started(&context, 0);
+        containers.mark_container_exited(&context, 0, 0);
+        assert_eq!(containers.exit_status(), Some(0));
+    }
+
+    #[test]
+    fn failed_volume_replaces_only_a_status_of_success() {
+        for (status, expected) in [(0, EXIT_VOLUME_FAILED), (7, 7)] {
+            let mut containers = Containers::new(1);
+            containers.abort(status);
+            containers.abort_for_volume();
+            assert_eq!(containers.exit_status(), Some(expected));
+        }
     }
 }

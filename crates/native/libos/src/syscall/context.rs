@@ -76,27 +76,28 @@ pub(crate) struct SyscallContext<'a> {
 impl<'a> SyscallContext<'a> {
     /// Returns the running task's context, or `None` if no task is running.
     pub(crate) fn new(os: &'a mut Libos, regs: &'a mut Regs, backend: &'a mut dyn Backend) -> Option<Self> {
-        let id = os.current?;
-        let pid = os.tasks.get(&id)?.process;
-        let space = os.processes.get(&pid)?.space;
+        let id = os.tasks.current_task()?;
+        let pid = os.tasks.task(id)?.process;
+        let space = os.tasks.process(pid)?.space;
         Some(Self { os, regs, backend, tid: id, pid, space, syscall: (0, [0; 6]) })
     }
 
     pub(crate) fn task(&mut self) -> &mut Task {
-        self.os.tasks.get_mut(&self.tid).expect("the calling task exists")
+        self.os.tasks.task_mut(self.tid).expect("the calling task exists")
     }
 
     pub(crate) fn execute(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
         let result = self.dispatch(number, args);
         self.os.propagate_shared(self.pid);
         if matches!(result, Err(SyscallExit::Block(_))) {
-            self.os.send_urgent_acks();
+            self.os.network.send_urgent_acks(&mut self.os.context);
         }
+        self.os.handle_events();
         result
     }
 
     pub(crate) fn process(&mut self) -> &mut Process {
-        self.os.processes.get_mut(&self.pid).expect("the calling task has a process")
+        self.os.tasks.process_mut(self.pid).expect("the calling task has a process")
     }
 
     /// Returns the global ID of a thread, process or group that the caller names.
@@ -106,17 +107,17 @@ impl<'a> SyscallContext<'a> {
 
     /// Returns the global PID of the process or thread that the caller names.
     pub(crate) fn process_named(&self, number: u32) -> u32 {
-        self.os.process_of(self.global_id(number))
+        self.os.tasks.process_of(self.global_id(number))
     }
 
     pub(crate) fn address_space(&mut self) -> &mut AddressSpace {
-        self.os.spaces.get_mut(&self.space).expect("the calling task has an address space")
+        self.os.memory.space_mut(self.space).expect("the calling task has an address space")
     }
 
     /// Records the use of an unsupported feature.
     pub(crate) fn report_unsupported(&mut self, feature: String, args: [u64; 6]) {
         let name = self.task().name().to_vec();
-        self.os.report.record(feature, &name, args);
+        self.os.diagnostics.report_unsupported(feature, &name, args);
     }
 
     /// Adds the task to the wait queue of `key`.
@@ -129,7 +130,11 @@ impl<'a> SyscallContext<'a> {
     }
 
     pub(crate) fn enqueue_waiter_with_value(&mut self, key: WaitKey, mode: WaitMode, value: u32) {
-        let entry = self.os.wait_queues.enqueue(key, mode, self.tid, value);
+        // The task must not be woken by what its own syscall has done so far. None of that may close a file now, because the
+        // caller has already found that it must wait.
+        debug_assert!(!self.os.context.will_close_file());
+        self.os.handle_events();
+        let entry = self.os.context.wait_queues.enqueue(key, mode, self.tid, value);
         self.task().wait_entries.push(entry);
     }
 
@@ -137,7 +142,7 @@ impl<'a> SyscallContext<'a> {
     pub(crate) fn enqueue_reader(&mut self, key: WaitKey) {
         let is_exclusive = match key {
             WaitKey::Pipe(_) | WaitKey::Event(_) => true,
-            WaitKey::Socket(id) => self.os.socket(id).is_ok_and(|socket| socket.has_exclusive_readers()),
+            WaitKey::Socket(id) => self.os.network.socket(id).is_ok_and(|socket| socket.has_exclusive_readers()),
             _ => false,
         };
         self.enqueue_waiter_as(key, if is_exclusive { WaitMode::Consumer } else { WaitMode::Shared });
@@ -155,7 +160,7 @@ impl<'a> SyscallContext<'a> {
     /// Sets the syscall's timeout. Retries keep the first deadline.
     pub(crate) fn set_wait_deadline(&mut self, deadline: VirtTime) {
         let deadline = *self.task().progress.deadline.get_or_insert(deadline);
-        let alarm = self.os.alarms.set(deadline, Alarm::Task(self.tid));
+        let alarm = self.os.context.alarms.set(deadline, Alarm::Task(self.tid));
         self.task().alarm = Some(alarm);
     }
 
@@ -176,8 +181,8 @@ impl<'a> SyscallContext<'a> {
 
     /// Returns how many bytes at `addr` are accessible, up to `len`.
     pub(crate) fn accessible_len(&mut self, addr: u64, len: u64, is_write: bool) -> u64 {
-        let space = self.os.spaces.get(&self.space);
-        space.map_or(0, |space| space.accessible_len(&self.os.objects, addr, len, is_write))
+        let space = self.os.memory.space(self.space);
+        space.map_or(0, |space| space.accessible_len(self.os.fs.objects(), addr, len, is_write))
     }
 
     pub(crate) fn check_range(&mut self, addr: u64, len: usize, is_write: bool) -> Result<(), Errno> {
@@ -190,16 +195,16 @@ impl<'a> SyscallContext<'a> {
     /// Pages in accessible bytes. See [`Libos::page_in_range`].
     #[inline]
     pub(crate) fn page_in(&mut self, addr: u64, len: u64) -> Result<(), Errno> {
-        if !self.os.disks.paging.is_active() || len == 0 {
+        if !self.os.fs.has_paged_files() || len == 0 {
             return Ok(());
         }
-        self.os.page_in_range(self.space, addr..addr + len, self.backend)
+        self.os.memory.page_in_range(&self.os.tasks, &mut self.os.fs, self.space, addr..addr + len, self.backend)
     }
 
     /// Pages in the writable start of a buffer for a result. A syscall cannot start again once it has had its effect. Fails
     /// only with `WAIT_FOR_DISK`.
     pub(crate) fn page_in_result(&mut self, addr: u64, len: u64) -> Result<(), Errno> {
-        if !self.os.disks.paging.is_active() {
+        if !self.os.fs.has_paged_files() {
             return Ok(());
         }
         let len = self.accessible_len(addr, len, true);
@@ -336,7 +341,7 @@ impl<'a> SyscallContext<'a> {
             return Ok(None);
         }
         let ns = self.read_timespec(addr)?;
-        Ok(Some(VirtTime(self.os.now.0.saturating_add(ns))))
+        Ok(Some(VirtTime(self.os.context.now.0.saturating_add(ns))))
     }
 
     /// Reads a `sigset_t` after checking its size.

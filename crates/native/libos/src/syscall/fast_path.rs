@@ -37,12 +37,12 @@ impl Libos {
 
     /// Returns `None` if pending work requires the slow path.
     fn fast_path_state(&self) -> Option<FastPathState> {
-        let task = self.tasks.get(&self.current?)?;
-        let process = self.processes.get(&task.process)?;
+        let task = self.tasks.task(self.tasks.current_task()?)?;
+        let process = self.tasks.process(task.process)?;
         let has_signal = (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0;
         let is_eligible =
-            !has_signal && self.trace.is_none() && self.disks_are_idle() && !matches!(task.seccomp, Seccomp::Strict);
-        let next_alarm = self.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
+            !has_signal && !self.is_traced() && self.fs.disks_are_idle() && !matches!(task.seccomp, Seccomp::Strict);
+        let next_alarm = self.context.alarms.next_deadline().unwrap_or(VirtTime(u64::MAX));
         is_eligible.then_some(FastPathState {
             tid: local_id(task.id.0),
             pid: local_id(task.process),
@@ -73,18 +73,18 @@ impl Libos {
         if state.is_none() {
             *state = self.fast_path_state();
         }
-        let now = self.now.max(now);
+        let now = self.context.now.max(now);
         let Some(state) = state.filter(|state| now < state.next_alarm) else { return false };
         let result = match sys {
             __NR_getpid | __NR_gettid | __NR_getppid if state.has_filter => return false,
             __NR_getpid => state.pid,
             __NR_gettid => state.tid,
             __NR_getppid => state.parent,
-            _ if (ClockSyscalls { epoch_ns: self.config.epoch_ns }).try_syscall(regs, now, store) => 0,
+            _ if (ClockSyscalls { epoch_ns: self.context.config.epoch_ns }).try_syscall(regs, now, store) => 0,
             _ => return false,
         };
-        self.now = now;
-        self.syscall_count += 1;
+        self.context.now = now;
+        self.context.syscall_count += 1;
         regs.set_result(u64::from(result));
         true
     }
@@ -96,17 +96,17 @@ impl Libos {
         if state.is_none() {
             *state = self.fast_path_state();
         }
-        let now = self.now.max(now);
-        state.filter(|state| now < state.next_alarm).map(|_| self.now = now).is_some()
+        let now = self.context.now.max(now);
+        state.filter(|state| now < state.next_alarm).map(|_| self.context.now = now).is_some()
     }
 
     /// Returns what lets the running task read the clocks without a call into the library OS, if it may. The result is
     /// valid until its CPU is interrupted.
     #[must_use]
     pub fn clock_syscalls(&self) -> Option<ClockSyscalls> {
-        let task = self.tasks.get(&self.current?)?;
-        let is_eligible = self.trace.is_none() && !matches!(task.seccomp, Seccomp::Strict);
-        is_eligible.then_some(ClockSyscalls { epoch_ns: self.config.epoch_ns })
+        let task = self.tasks.task(self.tasks.current_task()?)?;
+        let is_eligible = !self.is_traced() && !matches!(task.seccomp, Seccomp::Strict);
+        is_eligible.then_some(ClockSyscalls { epoch_ns: self.context.config.epoch_ns })
     }
 }
 

@@ -67,11 +67,10 @@ impl SyscallContext<'_> {
         let task = self.task();
         let sync_wait = task.progress.sync_wait.take();
         let pinned = core::mem::take(&mut task.pinned_files);
-        self.os.files.pinned = pinned;
-        self.os.files.resolved.clear();
-        let mut refusal = if self.os.is_memory_short() { shortage::refusal(number, args) } else { None };
-        if self.os.disks.paging.is_active() && refusal.is_none() && !MAPPING_SYSCALLS.contains(&number) {
-            self.os.disks.paging.end_use(self.tid);
+        self.os.fs.begin_attempt(pinned);
+        let mut refusal = if self.os.context.is_memory_short { shortage::refusal(number, args) } else { None };
+        if self.os.fs.has_paged_files() && refusal.is_none() && !MAPPING_SYSCALLS.contains(&number) {
+            self.os.fs.end_paging_use(self.tid);
             refusal = self.page_in_arguments(args).err();
         }
         // Otherwise the call below could wake this task after it has joined a wait queue, and before it blocks.
@@ -82,7 +81,7 @@ impl SyscallContext<'_> {
             (None, None) => table::call_handler(self, number, args),
         };
         if result != Err(SyscallExit::WaitForDisk) {
-            self.os.disks.paging.end_use(self.tid);
+            self.os.fs.end_paging_use(self.tid);
         }
         if let Err(SyscallExit::Error(errno)) = result {
             self.count_reached_limit(errno);
@@ -93,13 +92,13 @@ impl SyscallContext<'_> {
         if blocks {
             self.pin_files();
         } else {
-            let pinned = core::mem::take(&mut self.os.files.pinned);
+            let pinned = self.os.fs.take_pinned();
             self.os.unpin(pinned, self.backend);
         }
         if !blocks {
             self.finish_waiting();
         }
-        if self.os.trace.is_some() {
+        if self.os.is_traced() {
             self.trace_syscall(result);
         }
         result
@@ -109,16 +108,16 @@ impl SyscallContext<'_> {
         if result != Err(SyscallExit::WaitForDisk) {
             return result;
         }
-        let key = self.os.disks.take_wait_key();
+        let key = self.os.fs.take_disk_wait_key();
         self.enqueue_waiter(key);
-        self.os.issue_requests();
+        self.os.fs.issue_requests(&mut self.os.context);
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 
     /// Leaves all wait queues, and restores a temporary signal mask. After an interrupted wait, signal delivery
     /// restores the mask instead.
     fn finish_waiting(&mut self) {
-        let Some(task) = self.os.tasks.get_mut(&self.tid) else { return };
+        let Some(task) = self.os.tasks.task_mut(self.tid) else { return };
         if let Some(mask) = task.saved_signal_mask.take() {
             task.signal_mask = mask;
         }
@@ -148,7 +147,7 @@ impl SyscallContext<'_> {
         let path = match number {
             // A successful `execve` has unmapped its path argument.
             nr::__NR_execve if result == Err(SyscallExit::NoReturn) => {
-                self.os.processes.get(&self.pid).map(|process| process.program.path.clone())
+                self.os.tasks.process(self.pid).map(|process| process.program.path.clone())
             }
             nr::__NR_open | nr::__NR_execve => self.read_path(args[0]).ok(),
             nr::__NR_openat | nr::__NR_newfstatat | nr::__NR_readlinkat | nr::__NR_faccessat => {
@@ -159,6 +158,6 @@ impl SyscallContext<'_> {
         if let Some(path) = path {
             let _ = write!(line, "  {}", String::from_utf8_lossy(&path));
         }
-        self.os.push_trace(line);
+        self.os.diagnostics.push_trace(line);
     }
 }

@@ -36,18 +36,18 @@ impl SyscallContext<'_> {
         let kind = match (errno, number) {
             (Errno::ENOMEM, __NR_mmap | __NR_mprotect | __NR_mremap | __NR_munmap) => {
                 let is_shared = number == __NR_mmap && args[3] as u32 & MAP_SHARED != 0;
-                let has_many_objects = self.os.objects.len() + 1 >= crate::MAX_OBJECTS;
+                let has_many_objects = self.os.fs.objects().len() + 1 >= crate::MAX_OBJECTS;
                 let is_reached = self.address_space().vmas.len() >= MAX_MAP_COUNT || is_shared && has_many_objects;
                 is_reached.then_some(LimitKind::Mappings)
             }
-            (Errno::ENOSPC, __NR_open | __NR_openat) if self.os.has_all_ptys() => Some(LimitKind::Terminals),
-            (Errno::ENOSPC | Errno::ENOBUFS | Errno::ENFILE | Errno::ENOMEM, _) if self.os.is_memory_short() => {
+            (Errno::ENOSPC, __NR_open | __NR_openat) if self.os.terminals.has_all_ptys() => Some(LimitKind::Terminals),
+            (Errno::ENOSPC | Errno::ENOBUFS | Errno::ENFILE | Errno::ENOMEM, _) if self.os.context.is_memory_short => {
                 Some(LimitKind::KernelMemory)
             }
             _ => limit_of(number, errno),
         };
         if let Some(kind) = kind {
-            self.os.limit_counts.record(kind);
+            self.os.diagnostics.record_limit(kind);
         }
     }
 }

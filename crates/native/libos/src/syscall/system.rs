@@ -43,13 +43,14 @@ impl SyscallContext<'_> {
         let personality = self.process().personality;
         let [release, version, machine] =
             [personality.release(), KERNEL_VERSION, personality.machine()].map(str::as_bytes);
-        let fields = [b"Linux", &self.os.hostname[..], release, version, machine, &self.os.domain_name].map(|text| {
-            let mut field = [0; __NEW_UTS_LEN as usize + 1];
-            for (to, from) in field.iter_mut().take(__NEW_UTS_LEN as usize).zip(text) {
-                *to = *from;
-            }
-            field
-        });
+        let fields = [b"Linux", self.os.system.hostname(), release, version, machine, self.os.system.domain_name()]
+            .map(|text| {
+                let mut field = [0; __NEW_UTS_LEN as usize + 1];
+                for (to, from) in field.iter_mut().take(__NEW_UTS_LEN as usize).zip(text) {
+                    *to = *from;
+                }
+                field
+            });
         self.write_value(to, &fields)?;
         Ok(0)
     }
@@ -60,28 +61,30 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_sethostname(&mut self, addr: u64, len: u32) -> SyscallResult {
-        self.os.hostname = self.read_machine_name(addr, len)?;
+        let name = self.read_machine_name(addr, len)?;
+        self.os.system.set_hostname(name);
         Ok(0)
     }
 
     pub(crate) fn sys_setdomainname(&mut self, addr: u64, len: u32) -> SyscallResult {
-        self.os.domain_name = self.read_machine_name(addr, len)?;
+        let name = self.read_machine_name(addr, len)?;
+        self.os.system.set_domain_name(name);
         Ok(0)
     }
 
     pub(crate) fn sys_sysinfo(&mut self, to: u64) -> SyscallResult {
         // The C library calls this for the total size, for example in `qsort`.
-        if self.os.memory.reports.take(self.os.now) {
+        if self.os.memory.may_measure_for_report(&self.os.context) {
             self.measure_memory(None)?;
         }
-        let memory = self.os.memory_summary();
+        let memory = self.os.memory.memory_summary(&self.os.context, &self.os.fs);
         let info = SystemInfo {
-            uptime_s: self.os.now.0.div_ceil(NS_PER_SECOND),
-            loads: self.os.load.get(),
+            uptime_s: self.os.context.now.0.div_ceil(NS_PER_SECOND),
+            loads: self.os.tasks.load_averages(),
             total_memory: memory.total,
             free_memory: memory.free,
             shared_memory: memory.files,
-            threads: self.os.tasks.len() as u16,
+            threads: self.os.tasks.thread_count() as u16,
             memory_unit: 1,
             ..SystemInfo::default()
         };

@@ -8,12 +8,12 @@
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::TaskId;
-use crate::kernel::Libos;
-use alloc::vec::Vec;
+use crate::context::Context;
+use crate::task::Tasks;
 use linux_raw_sys::general::{
-    __NR_clock_nanosleep, CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE,
-    CLOCK_MONOTONIC_RAW, CLOCK_PROCESS_CPUTIME_ID, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE,
-    CLOCK_TAI, CLOCK_THREAD_CPUTIME_ID,
+    CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_MONOTONIC_RAW,
+    CLOCK_PROCESS_CPUTIME_ID, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE, CLOCK_TAI,
+    CLOCK_THREAD_CPUTIME_ID,
 };
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
@@ -103,30 +103,9 @@ impl LoadAverage {
     }
 }
 
-impl Libos {
-    /// Returns nanoseconds since the Unix epoch.
-    pub(crate) fn wall_clock(&self) -> u64 {
-        self.config.epoch_ns.saturating_add(self.now.0)
-    }
-
-    /// Changes the time of boot. As after `clock_settime` on Linux, absolute timers and sleeps follow the wall clock, and
-    /// relative ones keep their duration.
-    pub fn step_wall_clock(&mut self, epoch_ns: u64, now: VirtTime) {
-        self.now = self.now.max(now);
-        let before_ns = self.wall_clock();
-        self.config.epoch_ns = epoch_ns;
-        // They read the clock without the library OS.
-        self.cpus.interrupt_others();
-        self.adjust_realtime_timers(before_ns);
-        let sleep = u64::from(__NR_clock_nanosleep);
-        let sleepers = self.tasks.values().filter(|task| task.blocked_syscall.is_some_and(|call| call.0 == sleep));
-        for id in sleepers.map(|task| task.id).collect::<Vec<_>>() {
-            self.wake_task(id);
-        }
-    }
-
+impl Tasks {
     /// Resolves a `clockid_t` for the thread `caller`. Fails with `EINVAL`.
-    pub(crate) fn find_clock(&self, id: i32, caller: TaskId) -> Result<Clock, Errno> {
+    pub(crate) fn find_clock(&self, context: &Context, id: i32, caller: TaskId) -> Result<Clock, Errno> {
         let own_process = self.process_of(caller.0);
         let target = crate::ids::global_id(own_process, !(id >> CPU_CLOCK_ID_SHIFT) as u32);
         let clock = match id as u32 {
@@ -142,31 +121,56 @@ impl Libos {
             _ if self.process_of(target) == own_process => Clock::Thread(TaskId(target)),
             _ => return Err(Errno::EINVAL),
         };
-        self.read_clock(clock).map(|_| clock).ok_or(Errno::EINVAL)
+        self.read_clock(context, clock).map(|_| clock).ok_or(Errno::EINVAL)
     }
 
     /// Returns `None` if the clock's process or thread no longer exists.
-    pub(crate) fn read_clock(&self, clock: Clock) -> Option<u64> {
+    pub(crate) fn read_clock(&self, context: &Context, clock: Clock) -> Option<u64> {
         Some(match clock {
-            Clock::Realtime => self.wall_clock(),
-            Clock::Monotonic => self.now.0,
+            Clock::Realtime => context.wall_clock(),
+            Clock::Monotonic => context.now.0,
             Clock::Process(pid) => {
-                self.processes.get(&pid)?.usage.cpu_ns + self.uncharged_ns(self.now, |id| self.process_of(id.0) == pid)
+                self.processes.get(&pid)?.usage.cpu_ns
+                    + self.uncharged_ns(context.now, |id| self.process_of(id.0) == pid)
             }
-            Clock::Thread(own) => self.tasks.get(&own)?.usage.cpu_ns + self.uncharged_ns(self.now, |id| id == own),
+            Clock::Thread(own) => self.by_id.get(&own)?.usage.cpu_ns + self.uncharged_ns(context.now, |id| id == own),
         })
     }
 
     /// Adds `usage`, and the CPU time and I/O since the last call, to the running thread, its process and the machine.
-    pub(crate) fn charge(&mut self, usage: Usage) {
-        let cpu_ns = self.now.0 - core::mem::replace(&mut self.quantum_start, self.now).0;
+    pub(crate) fn charge(&mut self, context: &Context, usage: Usage) {
+        let cpu_ns = context.now.0 - core::mem::replace(&mut self.quantum_start, context.now).0;
         let usage = Usage { cpu_ns, io: core::mem::take(&mut self.uncharged_io), ..usage };
-        let Some(task) = self.current.and_then(|id| self.tasks.get_mut(&id)) else { return };
+        let Some(task) = self.current.and_then(|id| self.by_id.get_mut(&id)) else { return };
         task.usage.add(usage);
         if let Some(process) = self.processes.get_mut(&task.process) {
             process.usage.add(usage);
         }
         self.usage.add(usage);
+    }
+
+    /// Returns what all threads have used, excluding the CPU time since they were last charged.
+    pub(crate) fn total_usage(&self) -> Usage {
+        self.usage
+    }
+
+    /// Returns the load averages over 1, 5 and 15 minutes, in units of [`LOAD_ONE`].
+    pub(crate) fn load_averages(&self) -> [u64; 3] {
+        self.load.get()
+    }
+
+    #[inline]
+    pub(crate) fn update_load(&mut self, context: &Context) {
+        if self.load.is_due(context.now) {
+            self.load.update(context.now, self.runnable_count());
+        }
+    }
+
+    /// Counts a read (`direction` 0) or a write (1) of the running task.
+    #[inline]
+    pub(crate) fn count_io(&mut self, direction: usize, bytes: u64) {
+        self.uncharged_io.calls[direction] += 1;
+        self.uncharged_io.bytes[direction] = self.uncharged_io.bytes[direction].wrapping_add(bytes);
     }
 }
 

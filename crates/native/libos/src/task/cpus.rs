@@ -8,8 +8,9 @@
 //! the backend makes it call [`Libos::poll`].
 
 use crate::backend::{AddressSpaceId, TaskId};
+use crate::context::Context;
 use crate::cpu_mask::CpuMask;
-use crate::kernel::Libos;
+use crate::task::Tasks;
 use crate::task::clock::{IoCounts, Usage};
 use crate::task::scheduler::Quantum;
 use alloc::vec;
@@ -60,30 +61,19 @@ impl Cpus {
         self.selected.map_or(0, |cpu| 1 << cpu)
     }
 
-    pub(crate) fn acknowledge_interrupt(&mut self) {
-        self.interrupted &= !self.selected_mask();
-    }
-
     /// Returns the CPU that runs `task`, unless that is the selected one.
     fn other_cpu_of(&self, task: TaskId) -> Option<usize> {
         self.saved.iter().position(|cpu| cpu.current == Some(task))
     }
 
-    /// Interrupts `task` if it runs on another CPU than the selected one.
-    pub(crate) fn interrupt_task(&mut self, task: TaskId) {
-        if let Some(cpu) = self.other_cpu_of(task) {
-            self.interrupted |= 1 << cpu;
-        }
-    }
-
-    pub(crate) fn interrupt_others(&mut self) {
-        self.interrupted |= self.all() & !self.selected_mask();
+    pub(crate) fn is_interrupted(&self, cpu: usize) -> bool {
+        self.interrupted >> cpu & 1 != 0
     }
 }
 
-impl Libos {
-    /// Makes the following calls act for `cpu`. With `None`, they schedule no task.
-    pub fn select_cpu(&mut self, cpu: Option<usize>) {
+impl Tasks {
+    /// See [`crate::Libos::select_cpu`].
+    pub(crate) fn select_cpu(&mut self, cpu: Option<usize>) {
         let own = SavedCpu {
             current: self.current,
             quantum: self.scheduler.quantum,
@@ -102,34 +92,19 @@ impl Libos {
         self.uncharged_io = next.uncharged_io;
     }
 
-    /// Returns the selected CPU.
-    #[must_use]
-    pub fn selected_cpu(&self) -> Option<usize> {
+    /// See [`crate::Libos::selected_cpu`].
+    pub(crate) fn selected_cpu(&self) -> Option<usize> {
         self.cpus.selected
     }
 
-    /// Returns the task that runs on `cpu`.
-    #[must_use]
-    pub fn task_on(&self, cpu: usize) -> Option<TaskId> {
+    /// See [`crate::Libos::task_on`].
+    pub(crate) fn task_on(&self, cpu: usize) -> Option<TaskId> {
         if self.cpus.selected == Some(cpu) { self.current } else { self.cpus.saved[cpu].current }
     }
 
-    /// Returns the address space of a task.
-    #[must_use]
-    pub fn space_of_task(&self, task: TaskId) -> Option<AddressSpaceId> {
-        Some(self.processes.get(&self.tasks.get(&task)?.process)?.space)
-    }
-
-    /// Returns whether `cpu` must call [`Libos::poll`] before it executes more guest code.
-    #[must_use]
-    pub fn is_interrupted(&self, cpu: usize) -> bool {
-        self.cpus.interrupted >> cpu & 1 != 0 || self.is_exiting()
-    }
-
-    /// Returns whether all containers have exited. No task may make another syscall then.
-    #[must_use]
-    pub fn is_exiting(&self) -> bool {
-        self.exit_status.is_some()
+    /// See [`crate::Libos::space_of_task`].
+    pub(crate) fn space_of_task(&self, task: TaskId) -> Option<AddressSpaceId> {
+        Some(self.processes.get(&self.by_id.get(&task)?.process)?.space)
     }
 
     /// Returns the tasks of all CPUs.
@@ -153,15 +128,38 @@ impl Libos {
     }
 
     /// Takes `task` off its CPU for good, if it has one.
-    pub(crate) fn remove_from_cpu(&mut self, task: TaskId) {
+    pub(crate) fn remove_from_cpu(&mut self, context: &Context, task: TaskId) {
         if let Some(cpu) = self.cpus.other_cpu_of(task) {
             let own = self.cpus.selected;
             self.select_cpu(Some(cpu));
-            self.remove_from_cpu(task);
+            self.remove_from_cpu(context, task);
             self.select_cpu(own);
         } else if self.current == Some(task) {
-            self.charge(Usage::default());
+            self.charge(context, Usage::default());
             self.current = None;
         }
+    }
+
+    #[inline]
+    pub(crate) fn cpus(&self) -> &Cpus {
+        &self.cpus
+    }
+
+    /// Makes a task that runs on another CPU enter the library OS.
+    pub(crate) fn interrupt_task(&mut self, task: TaskId) {
+        if let Some(cpu) = self.cpus.other_cpu_of(task) {
+            self.cpus.interrupted |= 1 << cpu;
+        }
+    }
+
+    /// Makes all other CPUs enter the library OS.
+    pub(crate) fn interrupt_other_cpus(&mut self) {
+        self.cpus.interrupted |= self.cpus.all() & !self.cpus.selected_mask();
+    }
+
+    /// Notes that the selected CPU has entered the library OS.
+    #[inline]
+    pub(crate) fn acknowledge_interrupt(&mut self) {
+        self.cpus.interrupted &= !self.cpus.selected_mask();
     }
 }

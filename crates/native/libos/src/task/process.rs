@@ -7,15 +7,16 @@
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{AddressSpaceId, TaskId};
+use crate::context::Context;
 use crate::credentials::Credentials;
-use crate::ids::{Ino, PID_MAX, TimerId, first_pid, global_id, local_id};
-use crate::kernel::Libos;
+use crate::ids::{Ino, TimerId, container_of, first_pid, local_id};
 use crate::node::Node;
+use crate::task::Tasks;
 use crate::task::clock::Usage;
 use crate::task::descriptors::FdTable;
 use crate::task::limits::Limits;
 use crate::task::personality::Personality;
-use crate::task::signal::{self, MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
+use crate::task::signal::{MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
 use crate::task::thread::TaskState;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -25,8 +26,6 @@ use core::ops::Range;
 use linux_raw_sys::general::{CLD_CONTINUED, CLD_DUMPED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SA_NOCLDSTOP};
 use serde::{Deserialize, Serialize};
 
-/// After a wrap-around, PIDs start here.
-const RESERVED_PIDS: u32 = 300;
 /// Anonymous memory, ELF headers and private huge pages.
 const DEFAULT_CORE_FILTER: u32 = 0x33;
 /// The bit of a wait status that `WCOREDUMP` tests.
@@ -131,7 +130,7 @@ pub(crate) struct Process {
     /// Whether its own user may inspect the process (`PR_SET_DUMPABLE`).
     pub(crate) is_dumpable: bool,
     #[serde(with = "crate::serde_support::long_array")]
-    pub(super) actions: [SigAction; MAX_SIGNAL as usize],
+    pub(crate) actions: [SigAction; MAX_SIGNAL as usize],
     pub(crate) pending: PendingSignals,
     pub(crate) limits: Limits,
     pub(crate) program: ProgramInfo,
@@ -249,15 +248,15 @@ impl Process {
     }
 }
 
-impl Libos {
+impl Tasks {
     /// Returns the PID of the process that has the thread `id`, or `id` itself if there is no such thread.
     pub(crate) fn process_of(&self, id: u32) -> u32 {
-        self.tasks.get(&TaskId(id)).map_or(id, |task| task.process)
+        self.by_id.get(&TaskId(id)).map_or(id, |task| task.process)
     }
 
     /// Returns the credentials of the running thread if it belongs to process `pid`, and else those of that process.
     pub(crate) fn credentials_of(&self, pid: u32) -> Result<&Credentials, Errno> {
-        match self.current.and_then(|id| self.tasks.get(&id)) {
+        match self.current.and_then(|id| self.by_id.get(&id)) {
             Some(task) if task.process == pid => Ok(&task.credentials),
             _ => Ok(&self.processes.get(&pid).ok_or(Errno::ESRCH)?.credentials),
         }
@@ -265,7 +264,7 @@ impl Libos {
 
     /// Replaces a thread's credentials. A change of identity also protects the process from inspection.
     pub(crate) fn set_credentials(&mut self, id: TaskId, new: Credentials) {
-        let Some(task) = self.tasks.get_mut(&id) else { return };
+        let Some(task) = self.by_id.get_mut(&id) else { return };
         let Some(process) = self.processes.get_mut(&task.process) else { return };
         let identity = |of: &Credentials| [of.uid().effective, of.uid().fs, of.gid().effective, of.gid().fs];
         if identity(&new) != identity(&task.credentials) {
@@ -294,21 +293,8 @@ impl Libos {
     /// Returns the pending signals of a thread, or else of the process `pid`.
     pub(crate) fn pending_signals_mut(&mut self, pid: u32, thread: Option<TaskId>) -> Option<&mut PendingSignals> {
         match thread {
-            Some(id) => Some(&mut self.tasks.get_mut(&id)?.pending_signals),
+            Some(id) => Some(&mut self.by_id.get_mut(&id)?.pending_signals),
             None => Some(&mut self.processes.get_mut(&pid)?.pending),
-        }
-    }
-
-    /// Returns an unused global ID in a container that runs.
-    pub(crate) fn allocate_pid(&mut self, index: usize) -> u32 {
-        loop {
-            let container = &mut self.containers.list[index];
-            let number = container.next_pid;
-            container.next_pid = if number + 1 >= PID_MAX { RESERVED_PIDS } else { number + 1 };
-            let id = global_id(first_pid(index), number);
-            if !self.tasks.contains_key(&TaskId(id)) && !self.processes.uses_id(id) {
-                return id;
-            }
         }
     }
 
@@ -323,39 +309,69 @@ impl Libos {
     }
 
     /// Stops a process. Each of its threads stops when it would next run guest code.
-    pub(crate) fn stop_process(&mut self, pid: u32, signal: u32) {
+    pub(crate) fn stop_process(&mut self, context: &mut Context, pid: u32, signal: u32) {
         if self.processes.get_mut(&pid).is_some_and(|process| !core::mem::replace(&mut process.is_stopped, true)) {
-            self.cpus.interrupt_others();
-            self.report_job_control(pid, ChildEvent::Stopped(signal));
+            self.interrupt_other_cpus();
+            self.report_job_control(context, pid, ChildEvent::Stopped(signal));
         }
     }
 
     /// Resumes a stopped process. `reports` selects whether its parent learns of that.
-    pub(crate) fn continue_process(&mut self, pid: u32, reports: bool) {
+    pub(crate) fn continue_process(&mut self, context: &mut Context, pid: u32, reports: bool) {
         let Some(process) = self.processes.get_mut(&pid).filter(|process| process.is_stopped) else { return };
         process.is_stopped = false;
         process.unreported = None;
         for id in &process.tasks {
-            if let Some(task) = self.tasks.get_mut(id).filter(|task| task.state == TaskState::Stopped) {
+            if let Some(task) = self.by_id.get_mut(id).filter(|task| task.state == TaskState::Stopped) {
                 task.state = TaskState::Ready;
                 self.run_queue.push_back(*id);
             }
         }
         // A syscall that a terminal's job control has stopped checks its condition again.
-        self.wake_all(WaitKey::Signal(pid));
+        context.wake_all(WaitKey::Signal(pid));
         if reports {
-            self.report_job_control(pid, ChildEvent::Continued);
+            self.report_job_control(context, pid, ChildEvent::Continued);
         }
     }
 
-    fn report_job_control(&mut self, pid: u32, event: ChildEvent) {
+    fn report_job_control(&mut self, context: &mut Context, pid: u32, event: ChildEvent) {
         let Some(process) = self.processes.get_mut(&pid) else { return };
         process.unreported = Some(event);
         let parent = process.parent;
         let info = event.info(SIGCHLD, process);
         if self.processes.get(&parent).is_some_and(|parent| !parent.action(SIGCHLD).has_flag(SA_NOCLDSTOP)) {
-            signal::send_to_process(self, parent, info);
+            self.send_to_process(context, parent, info);
         }
-        self.wake_all(WaitKey::Child(parent));
+        context.wake_all(WaitKey::Child(parent));
+    }
+
+    /// Returns the container of the running thread, or the first one.
+    pub(crate) fn current_container(&self) -> usize {
+        self.current.map_or(0, |id| container_of(id.0))
+    }
+
+    pub(crate) fn processes_in(&self, container: usize) -> impl Iterator<Item = &Process> {
+        let pids =
+            self.processes.keys_from(first_pid(container)).take_while(move |&pid| container_of(pid) == container);
+        pids.filter_map(|pid| self.processes.get(&pid))
+    }
+
+    /// Returns the number of threads in a container. A zombie counts as one.
+    pub(crate) fn task_count(&self, container: usize) -> usize {
+        self.processes_in(container).map(|process| process.tasks.len().max(1)).sum()
+    }
+
+    /// Returns the user and group that own what the running task creates.
+    pub(crate) fn current_owner(&self) -> (u32, u32) {
+        let task = self.current.and_then(|id| self.by_id.get(&id));
+        task.map_or((0, 0), |task| (task.credentials.uid().fs, task.credentials.gid().fs))
+    }
+
+    /// Fails with `EACCES` unless the running process may inspect the process `pid`.
+    pub(crate) fn check_inspectable(&self, pid: u32) -> Result<(), Errno> {
+        let caller = self.current.map_or(pid, |id| self.process_of(id.0));
+        self.inspect_process(caller, pid)
+            .map(drop)
+            .map_err(|errno| if errno == Errno::EPERM { Errno::EACCES } else { Errno::ENOENT })
     }
 }

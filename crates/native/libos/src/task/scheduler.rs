@@ -8,12 +8,12 @@
 //! can read changes. Its progress therefore need not be the same on all replicas.
 
 use crate::abi::Regs;
-use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::backend::{AddressSpaceId, TaskId};
+use crate::context::Context;
 use crate::ids::Ino;
-use crate::kernel::{Libos, NextAction};
+use crate::task::Tasks;
 use crate::task::clock::Usage;
 use crate::task::thread::{Runtime, Task, TaskState};
-use crate::vma::{Backing, Vma};
 use crate::wait_queue::WaitKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -110,24 +110,19 @@ impl Scheduler {
         let detached = self.detached.get_mut(&space).filter(|detached| detached.task != task);
         detached.map(|detached| detached.parked.push(task)).is_some()
     }
-
-    /// Returns whether a detached thread can read this file through a mapping.
-    pub(crate) fn is_mapped_by_detached(&self, ino: Ino) -> bool {
-        self.detached.values().any(|detached| detached.files.contains(&ino))
-    }
 }
 
-impl Libos {
+impl Tasks {
     /// Removes the next thread that may use the selected CPU from the run queue.
-    pub(crate) fn pop_runnable(&mut self) -> Option<TaskId> {
+    pub(crate) fn pop_runnable(&mut self, context: &Context) -> Option<TaskId> {
         let cpu = 1 << self.cpus.selected?;
         let mut chosen = None;
         for (index, id) in self.run_queue.iter().enumerate() {
-            let task = self.tasks.get(&id);
+            let task = self.by_id.get(&id);
             if task.is_some_and(|task| task.scheduling.affinity & cpu == 0) {
                 continue;
             }
-            if task.is_none_or(|task| task.runtime.minimum_ns(self.now) > 0) {
+            if task.is_none_or(|task| task.runtime.minimum_ns(context.now) > 0) {
                 chosen = Some(index);
                 break;
             }
@@ -136,103 +131,40 @@ impl Libos {
         self.run_queue.remove(chosen?)
     }
 
-    /// Returns when the running thread must give way, or `None` if no other work waits.
-    #[must_use]
-    pub fn quantum_end(&self) -> Option<VirtTime> {
-        self.has_pending_work().then(|| self.scheduler.quantum.end(self.run_queue.has_only_cpu_bound()))
-    }
-
-    /// Returns the CPU whose quantum ends first, or `None` if no work waits.
-    #[must_use]
-    pub fn next_preemption(&self) -> Option<Preemption> {
-        if !self.has_pending_work() {
-            return None;
-        }
-        let is_full_length = self.run_queue.has_only_cpu_bound();
-        let ends =
-            self.running_tasks().map(|task| Preemption { cpu: task.cpu, time: task.quantum.end(is_full_length) });
-        ends.min_by_key(|end| end.time)
-    }
-
-    /// Returns whether the running thread has not blocked for some milliseconds.
-    #[must_use]
-    pub fn is_cpu_bound(&self, now: VirtTime) -> bool {
-        let run_ns = self.current.and_then(|id| self.tasks.get(&id)).map(|task| task.runtime.run_ns);
+    /// See [`crate::Libos::is_cpu_bound`].
+    pub(crate) fn is_cpu_bound(&self, now: VirtTime) -> bool {
+        let run_ns = self.current.and_then(|id| self.by_id.get(&id)).map(|task| task.runtime.run_ns);
         run_ns.is_some_and(|ns| {
             ns.saturating_add(now.0.saturating_sub(self.scheduler.quantum.started_at.0)) >= CPU_BOUND_NS
         })
     }
 
-    /// Returns whether `task` has an unblocked signal, or is detached and keeps another thread waiting.
-    #[must_use]
-    pub fn is_awaited(&self, task: TaskId) -> bool {
-        let Some(task) = self.tasks.get(&task) else { return false };
+    /// See [`crate::Libos::is_awaited`].
+    pub(crate) fn is_awaited(&self, context: &Context, task: TaskId) -> bool {
+        let Some(task) = self.by_id.get(&task) else { return false };
         let Some(process) = self.processes.get(&task.process) else { return false };
-        let blocks_others =
-            |detached: &DetachedThread| !detached.parked.is_empty() || self.wait_queues.has_waiter(WaitKey::Detached);
+        let blocks_others = |detached: &DetachedThread| {
+            !detached.parked.is_empty() || context.wait_queues.has_waiter(WaitKey::Detached)
+        };
         (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0
             || self.scheduler.detached.get(&process.space).is_some_and(blocks_others)
     }
 
-    /// Returns whether a thread of `space` has been detached since its last syscall. The memory of that address space
-    /// differs between replicas.
-    #[must_use]
-    pub fn is_detached(&self, space: AddressSpaceId) -> bool {
+    /// See [`crate::Libos::is_detached`].
+    pub(crate) fn is_detached(&self, space: AddressSpaceId) -> bool {
         self.scheduler.detached.contains_key(&space)
     }
 
-    /// Returns whether the running thread has been detached since its last syscall.
-    #[must_use]
+    /// See [`crate::Libos::is_current_detached`].
     #[inline]
-    pub fn is_current_detached(&self) -> bool {
+    pub(crate) fn is_current_detached(&self) -> bool {
         self.scheduler.detached.values().any(|detached| Some(detached.task) == self.current)
     }
 
-    /// Returns the files that `space` maps, or `None` if any of its memory can change without its own threads.
-    fn unchanging_files(&self, space: AddressSpaceId) -> Option<Vec<Ino>> {
-        let is_object = |vma: &&Vma| matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
-        let objects = self.spaces.get(&space)?.vmas.iter().map(|(_, vma)| vma).filter(is_object);
-        let files: Vec<Ino> = objects.map(|vma| vma.file.map(|(ino, _)| ino)).collect::<Option<_>>()?;
-        if files.iter().any(|&ino| self.disks.paging.is_paged(ino)) || self.aio.may_write_to(space) {
-            return None;
-        }
-        let is_writable = files.iter().any(|&ino| self.vfs.usage.of(ino).may_write());
-        (!is_writable).then_some(files)
-    }
-
-    /// Returns whether [`Libos::detach`] would let another thread run.
-    #[must_use]
-    pub fn should_detach(&self, now: VirtTime) -> bool {
-        let Some((task, space)) = self.current.and_then(|task| Some((task, self.space_of_task(task)?))) else {
-            return false;
-        };
-        // An alarm may be for another thread of the same process.
-        let is_only_thread =
-            self.processes.get(&self.process_of(task.0)).is_some_and(|process| process.tasks.len() == 1);
-        let is_alarm_due = self.wake_time().is_some_and(|time| time <= now);
-        (!self.run_queue.is_empty() || is_alarm_due && is_only_thread)
-            && !self.is_awaited(task)
-            && self.run_queue.iter().all(|other| self.space_of_task(other) != Some(space))
-            && self.unchanging_files(space).is_some()
-    }
-
-    /// Detaches the running thread, and schedules another. The backend keeps the thread's registers. Returns `None`,
-    /// and changes nothing, if the thread shares memory that can change.
-    pub fn detach(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Option<NextAction> {
-        let (task, space) = self.current.and_then(|task| Some((task, self.space_of_task(task)?)))?;
-        let files = self.unchanging_files(space)?;
-        self.now = self.now.max(backend.now());
-        let detached = DetachedThread { task, since: self.now, parked: Vec::new(), files };
-        self.scheduler.detached.entry(space).or_insert(detached).since = self.now;
-        *regs = Regs::default();
-        self.deschedule(regs, TaskState::Detached);
-        Some(self.tick(regs, backend))
-    }
-
-    /// Makes a detached thread runnable at virtual time `now`. When it runs, the backend supplies its registers.
-    pub fn attach(&mut self, id: TaskId, now: VirtTime) {
+    /// See [`crate::Libos::attach`].
+    pub(crate) fn attach(&mut self, id: TaskId, now: VirtTime) {
         let since = self.scheduler.detached.values().find(|detached| detached.task == id).map(|thread| thread.since);
-        let task = self.tasks.get_mut(&id).filter(|task| task.state == TaskState::Detached);
+        let task = self.by_id.get_mut(&id).filter(|task| task.state == TaskState::Detached);
         let Some((task, since)) = task.zip(since) else { return };
         let usage = Usage { cpu_ns: now.0.saturating_sub(since.0), ..Usage::default() };
         // It waits for a syscall, like a thread that has woken.
@@ -246,14 +178,112 @@ impl Libos {
         self.run_queue.push_back(id);
     }
 
-    /// Records that the position of `task` is known again: it has made a syscall, was preempted or is destroyed.
-    pub fn end_detachment(&mut self, task: TaskId) {
+    /// See [`crate::Libos::end_detachment`].
+    pub(crate) fn end_detachment(&mut self, context: &mut Context, task: TaskId) {
         let space = self.scheduler.detached.iter().find(|(_, detached)| detached.task == task).map(|(space, _)| *space);
         if let Some(detached) = space.and_then(|space| self.scheduler.detached.remove(&space)) {
             for task in detached.parked {
                 self.run_queue.push_back(task);
             }
-            self.wake_all(WaitKey::Detached);
+            context.wake_all(WaitKey::Detached);
         }
     }
+
+    /// Saves the running task's registers, gives it `state`, and leaves no task running.
+    pub(crate) fn deschedule(&mut self, context: &Context, regs: &Regs, state: TaskState) {
+        let is_ready = state == TaskState::Ready;
+        self.charge(
+            context,
+            Usage { voluntary_switches: (!is_ready).into(), involuntary_switches: is_ready.into(), ..Usage::default() },
+        );
+        if let Some(task) = self.current.take().and_then(|id| self.by_id.get_mut(&id)) {
+            task.regs = *regs;
+            task.state = state;
+            self.scheduler.end_quantum(task, context.now);
+            if is_ready {
+                self.run_queue.push_preempted(task.id, task.runtime.is_cpu_bound());
+            }
+        }
+    }
+
+    /// Returns the number of tasks that have a CPU or wait for one.
+    pub(crate) fn runnable_count(&self) -> usize {
+        self.run_queue.len() + self.running_tasks().count()
+    }
+
+    /// Gives the selected CPU, which must be idle, to the next runnable task.
+    pub(crate) fn dispatch_next(&mut self, context: &mut Context) -> Dispatch {
+        let Some(id) = self.pop_runnable(context) else { return Dispatch::Idle };
+        let Some(task) = self.by_id.get_mut(&id).filter(|task| task.state == TaskState::Ready) else {
+            return Dispatch::Skipped;
+        };
+        let process = self.processes.get(&task.process).expect("a task has a process");
+        let space = process.space;
+        // The task was woken while its process is stopped.
+        if process.is_stopped {
+            task.state = TaskState::Stopped;
+            self.abandon_wakeup(context, id);
+            return Dispatch::Skipped;
+        }
+        if self.scheduler.park(id, space) {
+            self.abandon_wakeup(context, id);
+            return Dispatch::Skipped;
+        }
+        task.state = TaskState::Running;
+        task.scheduling.last_cpu = self.cpus.selected.unwrap_or(0);
+        self.scheduler.start_quantum(task.runtime, context.now);
+        self.current = Some(id);
+        self.quantum_start = context.now;
+        Dispatch::Started { id, space }
+    }
+
+    /// Returns whether the running task's affinity excludes the selected CPU.
+    #[inline]
+    pub(crate) fn must_migrate(&self) -> bool {
+        let task = self.current.and_then(|id| self.by_id.get(&id));
+        task.is_some_and(|task| task.scheduling.affinity & self.cpus.selected_mask() == 0)
+    }
+
+    /// Returns whether a task waits for a CPU.
+    #[inline]
+    pub(crate) fn has_runnable(&self) -> bool {
+        !self.run_queue.is_empty()
+    }
+
+    pub(crate) fn has_runnable_in(&self, space: AddressSpaceId) -> bool {
+        self.run_queue.iter().any(|id| self.space_of_task(id) == Some(space))
+    }
+
+    /// Returns when the running task must give way to other work.
+    pub(crate) fn end_of_quantum(&self) -> VirtTime {
+        self.scheduler.quantum.end(self.run_queue.has_only_cpu_bound())
+    }
+
+    /// Returns the CPU whose task must give way first.
+    pub(crate) fn first_preemption(&self) -> Option<Preemption> {
+        let is_full_length = self.run_queue.has_only_cpu_bound();
+        let ends =
+            self.running_tasks().map(|task| Preemption { cpu: task.cpu, time: task.quantum.end(is_full_length) });
+        ends.min_by_key(|end| end.time)
+    }
+
+    /// Notes that `task` computes outside the scheduler from now on, and has mapped `files`.
+    pub(crate) fn mark_detached(&mut self, context: &Context, task: TaskId, space: AddressSpaceId, files: Vec<Ino>) {
+        let detached = DetachedThread { task, since: context.now, parked: Vec::new(), files };
+        self.scheduler.detached.entry(space).or_insert(detached).since = context.now;
+    }
+
+    pub(crate) fn is_mapped_by_detached(&self, ino: Ino) -> bool {
+        self.scheduler.detached.values().any(|detached| detached.files.contains(&ino))
+    }
+}
+
+/// The outcome of [`Tasks::dispatch_next`].
+pub(crate) enum Dispatch {
+    /// No task is runnable on the selected CPU.
+    Idle,
+    /// The first task may not run now, and has left the run queue.
+    Skipped,
+    /// This task is now the running one.
+    Started { id: TaskId, space: AddressSpaceId },
 }

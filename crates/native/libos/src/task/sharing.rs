@@ -5,7 +5,7 @@
 //!
 //! Source: clone(2), `CLONE_FILES`, `CLONE_FS` and `CLONE_SIGHAND`.
 
-use crate::kernel::Libos;
+use crate::task::Tasks;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -26,20 +26,6 @@ pub(crate) struct Sharing {
 }
 
 impl Sharing {
-    pub(crate) fn share(&mut self, resource: Resource, parent: u32, child: u32) {
-        self.next_group += 1;
-        let group = *self.groups.entry((parent, resource)).or_insert(self.next_group);
-        self.groups.insert((child, resource), group);
-    }
-
-    pub(crate) fn unshare(&mut self, resource: Resource, pid: u32) {
-        self.groups.remove(&(pid, resource));
-    }
-
-    pub(crate) fn remove_process(&mut self, pid: u32) {
-        self.groups.retain(|key, _| key.0 != pid);
-    }
-
     pub(crate) fn is_shared(&self, resource: Resource, pid: u32) -> bool {
         self.identity(resource, pid)
             .is_ok_and(|found| self.groups.iter().any(|(key, &group)| group == found && key.0 != pid))
@@ -49,52 +35,43 @@ impl Sharing {
     pub(crate) fn identity(&self, resource: Resource, pid: u32) -> Result<u64, u32> {
         self.groups.get(&(pid, resource)).copied().ok_or(pid)
     }
-}
 
-impl Libos {
-    /// Copies what the process `pid` shares to the processes that it shares it with.
+    /// Returns the other processes that share something with `pid`, once for each resource.
     #[inline]
-    pub(crate) fn propagate_shared(&mut self, pid: u32) {
-        if self.sharing.groups.is_empty() {
-            return;
+    pub(crate) fn peers_of(&self, pid: u32) -> Vec<(u32, Resource)> {
+        let mut peers = Vec::new();
+        for (&(other, resource), &group) in &self.groups {
+            if other != pid && self.identity(resource, pid) == Ok(group) {
+                peers.push((other, resource));
+            }
         }
-        let is_peer = |&(&(other, resource), &group): &(&(u32, Resource), &u64)| {
-            other != pid && self.sharing.identity(resource, pid) == Ok(group)
-        };
-        for (other, resource) in self.sharing.groups.iter().filter(is_peer).map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.copy_resource(resource, pid, other);
-        }
+        peers
     }
 
-    fn copy_resource(&mut self, resource: Resource, from: u32, to: u32) -> Option<()> {
-        let source = self.processes.get(&from)?;
-        match resource {
-            Resource::Descriptors if source.fds == self.processes.get(&to)?.fds => {}
-            Resource::Descriptors => {
-                let fds = source.fds.clone();
-                for fd in fds.iter().flatten() {
-                    self.files.add_ref(fd.file);
-                }
-                let old = core::mem::replace(&mut self.processes.get_mut(&to)?.fds, fds);
-                for fd in old.iter().flatten() {
-                    self.close_file(fd.file);
-                }
-            }
-            Resource::Directories => {
-                let cwd = source.cwd;
-                let root = source.root;
-                let umask = source.umask;
-                let target = self.processes.get_mut(&to)?;
-                target.root = root;
-                target.umask = umask;
-                self.vfs.acquire(cwd);
-                self.vfs.release(core::mem::replace(&mut target.cwd, cwd));
-            }
-            Resource::SignalActions => {
-                let actions = source.actions;
-                self.processes.get_mut(&to)?.actions = actions;
-            }
-        }
-        Some(())
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+}
+
+impl Tasks {
+    #[inline]
+    pub(crate) fn sharing(&self) -> &Sharing {
+        &self.sharing
+    }
+
+    /// Lets a new process use the `resource` of its parent.
+    pub(crate) fn share(&mut self, resource: Resource, parent: u32, child: u32) {
+        self.sharing.next_group += 1;
+        let group = *self.sharing.groups.entry((parent, resource)).or_insert(self.sharing.next_group);
+        self.sharing.groups.insert((child, resource), group);
+    }
+
+    pub(crate) fn unshare(&mut self, resource: Resource, pid: u32) {
+        self.sharing.groups.remove(&(pid, resource));
+    }
+
+    pub(crate) fn unshare_all(&mut self, pid: u32) {
+        self.sharing.groups.retain(|key, _| key.0 != pid);
     }
 }

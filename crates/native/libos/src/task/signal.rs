@@ -8,7 +8,8 @@
 use crate::abi::abi_structs;
 use crate::abi::signal_frame::RawSigInfo;
 use crate::backend::{Fault, FaultKind, TaskId};
-use crate::kernel::Libos;
+use crate::context::Context;
+use crate::task::Tasks;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -221,126 +222,144 @@ impl PendingSignals {
     }
 }
 
-/// Sends a signal to one thread. Returns `false` if its queue is full.
-pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
-    let Some(pid) = os.tasks.get(&id).map(|task| task.process) else { return true };
-    if bit(info.signal) & UNBLOCKABLE != 0 {
-        return send_to_process(os, pid, info);
-    }
-    prepare_signal(os, pid, info.signal);
-    let (Some(task), Some(process)) = (os.tasks.get_mut(&id), os.processes.get(&pid)) else { return true };
-    let is_blocked = task.signal_mask & bit(info.signal) != 0;
-    if !is_blocked && process.action(info.signal).ignores(info.signal) {
-        return true;
-    }
-    let is_queued = task.pending_signals.push(info, process.limits.soft(RLIMIT_SIGPENDING));
-    if !is_blocked {
-        os.wake_task(id);
-    }
-    os.notify(WaitKey::Signal(pid), Readiness::IN);
-    is_queued
-}
-
-/// Sends a signal to a process, and wakes a thread that does not block it. Returns `false` if the queue is full.
-pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
-    prepare_signal(os, pid, info.signal);
-    let Some(process) = os.processes.get_mut(&pid).filter(|process| !process.tasks.is_empty()) else { return true };
-    let accepts = |id: &&TaskId| os.tasks.get(id).is_some_and(|task| task.signal_mask & bit(info.signal) == 0);
-    let target = process.tasks.iter().find(accepts).copied();
-    if target.as_ref() == process.tasks.first() && process.action(info.signal).ignores(info.signal) {
-        return true;
-    }
-    let is_queued = process.pending.push(info, process.limits.soft(RLIMIT_SIGPENDING));
-    if let Some(id) = target {
-        os.wake_task(id);
-    }
-    os.notify(WaitKey::Signal(pid), Readiness::IN);
-    is_queued
-}
-
-/// Sends a signal without a sender to a process group.
-pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
-    let members = os.processes.members_of(group);
-    for pid in members.map(|process| process.id).collect::<Vec<_>>() {
-        send_to_process(os, pid, SigInfo::kernel(signal));
-    }
-}
-
-/// Wakes a thread for each of `signals` that is pending for the process. Call it when a thread blocks those signals or
-/// exits, so that another thread handles them.
-pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
-    let Some(process) = os.processes.get(&pid) else { return };
-    let mut remaining = process.pending.set & signals;
-    let mut targets = Vec::new();
-    for id in &process.tasks {
-        if remaining == 0 {
-            break;
-        }
-        if let Some(task) = os.tasks.get(id).filter(|task| remaining & !task.signal_mask != 0) {
-            remaining &= task.signal_mask;
-            targets.push(*id);
-        }
-    }
-    for id in targets {
-        os.wake_task(id);
-    }
-}
-
-/// Discards the signals in `mask` that are pending for a process or any of its threads.
-pub(crate) fn discard(os: &mut Libos, pid: u32, mask: u64) {
-    let Some(process) = os.processes.get_mut(&pid) else { return };
-    process.pending.discard(mask);
-    for id in &process.tasks {
-        if let Some(task) = os.tasks.get_mut(id) {
-            task.pending_signals.discard(mask);
-        }
-    }
-}
-
-/// Applies the effects that occur even for a blocked signal. Stop signals and `SIGCONT` cancel each other, and
-/// `SIGCONT` and `SIGKILL` resume a stopped process.
-fn prepare_signal(os: &mut Libos, pid: u32, signal: u32) {
-    match signal {
-        SIGCONT => {
-            discard(os, pid, STOP_SIGNALS);
-            os.continue_process(pid, true);
-        }
-        SIGKILL => os.continue_process(pid, false),
-        _ if bit(signal) & STOP_SIGNALS != 0 => discard(os, pid, bit(SIGCONT)),
-        _ => {}
-    }
-}
-
-/// Sends a fault signal, which cannot be ignored or blocked.
-pub(crate) fn force_signal(os: &mut Libos, id: TaskId, info: SigInfo) {
-    let Some(task) = os.tasks.get_mut(&id) else { return };
-    let Some(action) = os.processes.get_mut(&task.process).and_then(|process| process.action_mut(info.signal)) else {
-        return;
-    };
-    if task.signal_mask & bit(info.signal) != 0 || action.handler == SIG_IGN {
-        action.handler = SIG_DFL;
-    }
-    task.signal_mask &= !bit(info.signal);
-    task.pending_signals.push(info, u64::MAX);
-}
-
-impl Libos {
+impl Tasks {
     /// Dequeues a signal of the thread `id` that is in `thread_mask`, or else one of its process in `process_mask`.
-    pub(crate) fn dequeue_signal(&mut self, id: TaskId, thread_mask: u64, process_mask: u64) -> Option<SigInfo> {
-        let task = self.tasks.get_mut(&id)?;
-        let pid = task.process;
+    pub(crate) fn take_signal(&mut self, id: TaskId, thread_mask: u64, process_mask: u64) -> Option<SigInfo> {
+        let task = self.by_id.get_mut(&id)?;
         let shared = &mut self.processes.get_mut(&task.process)?.pending;
         let kill = shared.take(process_mask & bit(SIGKILL));
-        let info = kill.or_else(|| task.pending_signals.take(thread_mask)).or_else(|| shared.take(process_mask))?;
-        Some(info.timer().and_then(|timer| self.acknowledge_timer_signal(pid, timer)).unwrap_or(info))
+        kill.or_else(|| task.pending_signals.take(thread_mask)).or_else(|| shared.take(process_mask))
     }
 
     /// Returns the readiness of a signalfd for the running thread, and the key that announces a change.
     pub(crate) fn signalfd_ready(&self, mask: u64) -> (Readiness, Option<WaitKey>) {
-        let Some(task) = self.current.and_then(|id| self.tasks.get(&id)) else { return (Readiness::default(), None) };
+        let Some(task) = self.current.and_then(|id| self.by_id.get(&id)) else { return (Readiness::default(), None) };
         let shared = self.processes.get(&task.process).map_or(0, |process| process.pending.set);
         (Readiness::IN.when((task.pending_signals.set | shared) & mask != 0), Some(WaitKey::Signal(task.process)))
     }
+
+    /// Returns the processes that a recipient covers.
+    pub(crate) fn processes_of(&self, recipient: Recipient) -> Vec<u32> {
+        match recipient {
+            Recipient::Thread(tid) => self.by_id.get(&TaskId(tid)).map(|task| task.process).into_iter().collect(),
+            Recipient::Process(pid) => self.processes.contains_key(&pid).then_some(pid).into_iter().collect(),
+            Recipient::Group(group) => self.processes.members_of(group).map(|member| member.id).collect(),
+        }
+    }
+
+    /// Sends a signal to one thread. Returns `false` if its queue is full.
+    pub(crate) fn send_to_task(&mut self, context: &mut Context, id: TaskId, info: SigInfo) -> bool {
+        let Some(pid) = self.by_id.get(&id).map(|task| task.process) else { return true };
+        if bit(info.signal) & UNBLOCKABLE != 0 {
+            return self.send_to_process(context, pid, info);
+        }
+        self.prepare_signal(context, pid, info.signal);
+        let (Some(task), Some(process)) = (self.by_id.get_mut(&id), self.processes.get(&pid)) else { return true };
+        let is_blocked = task.signal_mask & bit(info.signal) != 0;
+        if !is_blocked && process.action(info.signal).ignores(info.signal) {
+            return true;
+        }
+        let is_queued = task.pending_signals.push(info, process.limits.soft(RLIMIT_SIGPENDING));
+        if !is_blocked {
+            self.wake_task(context, id);
+        }
+        context.notify(WaitKey::Signal(pid), Readiness::IN);
+        is_queued
+    }
+
+    /// Sends a signal to a process, and wakes a thread that does not block it. Returns `false` if the queue is full.
+    pub(crate) fn send_to_process(&mut self, context: &mut Context, pid: u32, info: SigInfo) -> bool {
+        self.prepare_signal(context, pid, info.signal);
+        let Some(process) = self.processes.get_mut(&pid).filter(|process| !process.tasks.is_empty()) else {
+            return true;
+        };
+        let accepts = |id: &&TaskId| self.by_id.get(id).is_some_and(|task| task.signal_mask & bit(info.signal) == 0);
+        let target = process.tasks.iter().find(accepts).copied();
+        if target.as_ref() == process.tasks.first() && process.action(info.signal).ignores(info.signal) {
+            return true;
+        }
+        let is_queued = process.pending.push(info, process.limits.soft(RLIMIT_SIGPENDING));
+        if let Some(id) = target {
+            self.wake_task(context, id);
+        }
+        context.notify(WaitKey::Signal(pid), Readiness::IN);
+        is_queued
+    }
+
+    /// Sends a signal without a sender to a process group.
+    pub(crate) fn send_to_group(&mut self, context: &mut Context, group: u32, signal: u32) {
+        let members = self.processes.members_of(group);
+        for pid in members.map(|process| process.id).collect::<Vec<_>>() {
+            self.send_to_process(context, pid, SigInfo::kernel(signal));
+        }
+    }
+
+    /// Wakes a thread for each of `signals` that is pending for the process. Call it when a thread blocks those signals or
+    /// exits, so that another thread handles them.
+    pub(crate) fn retarget_shared_signals(&mut self, context: &mut Context, pid: u32, signals: u64) {
+        let Some(process) = self.processes.get(&pid) else { return };
+        let mut remaining = process.pending.set & signals;
+        let mut targets = Vec::new();
+        for id in &process.tasks {
+            if remaining == 0 {
+                break;
+            }
+            if let Some(task) = self.by_id.get(id).filter(|task| remaining & !task.signal_mask != 0) {
+                remaining &= task.signal_mask;
+                targets.push(*id);
+            }
+        }
+        for id in targets {
+            self.wake_task(context, id);
+        }
+    }
+
+    /// Discards the signals in `mask` that are pending for a process or any of its threads.
+    pub(crate) fn discard_signals(&mut self, pid: u32, mask: u64) {
+        let Some(process) = self.processes.get_mut(&pid) else { return };
+        process.pending.discard(mask);
+        for id in &process.tasks {
+            if let Some(task) = self.by_id.get_mut(id) {
+                task.pending_signals.discard(mask);
+            }
+        }
+    }
+
+    /// Applies the effects that occur even for a blocked signal. Stop signals and `SIGCONT` cancel each other, and
+    /// `SIGCONT` and `SIGKILL` resume a stopped process.
+    fn prepare_signal(&mut self, context: &mut Context, pid: u32, signal: u32) {
+        match signal {
+            SIGCONT => {
+                self.discard_signals(pid, STOP_SIGNALS);
+                self.continue_process(context, pid, true);
+            }
+            SIGKILL => self.continue_process(context, pid, false),
+            _ if bit(signal) & STOP_SIGNALS != 0 => self.discard_signals(pid, bit(SIGCONT)),
+            _ => {}
+        }
+    }
+
+    /// Sends a fault signal, which cannot be ignored or blocked.
+    pub(crate) fn force_signal(&mut self, id: TaskId, info: SigInfo) {
+        let Some(task) = self.by_id.get_mut(&id) else { return };
+        let Some(action) = self.processes.get_mut(&task.process).and_then(|process| process.action_mut(info.signal))
+        else {
+            return;
+        };
+        if task.signal_mask & bit(info.signal) != 0 || action.handler == SIG_IGN {
+            action.handler = SIG_DFL;
+        }
+        task.signal_mask &= !bit(info.signal);
+        task.pending_signals.push(info, u64::MAX);
+    }
+}
+
+/// The thread, process or process group that receives a file's signals.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Recipient {
+    Thread(u32),
+    Process(u32),
+    Group(u32),
 }
 
 #[cfg(test)]

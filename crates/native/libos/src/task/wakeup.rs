@@ -7,93 +7,119 @@
 //! Source: Linux's `prepare_to_wait_exclusive`; epoll(7), question 2.
 
 use crate::backend::TaskId;
-use crate::kernel::Libos;
+use crate::context::{Context, Event};
+use crate::task::Tasks;
+use crate::task::thread::TaskState;
 use crate::wait_queue::{Readiness, WaitKey, WaitMode};
 
-impl Libos {
+impl Tasks {
     /// Wakes the waiters of `key` that an event concerns. An error or a hang-up concerns all.
-    pub(crate) fn wake_for_event(&mut self, key: WaitKey, ready: Readiness) {
-        if !self.wait_queues.has_waiter(key) {
+    pub(crate) fn wake_for_event(&mut self, context: &mut Context, key: WaitKey, ready: Readiness) {
+        if !context.wait_queues.has_waiter(key) {
             return;
         }
         if ready.intersects(Readiness::ERR.union(Readiness::HUP)) {
-            return self.wake_all(key);
+            return self.wake_waiters(context, key);
         }
-        while let Some(id) = self.wait_queues.find(key, WaitMode::Shared, |_| true) {
-            self.wake_waiter(id);
+        while let Some(id) = context.wait_queues.find(key, WaitMode::Shared, |_| true) {
+            self.wake_waiter(context, id);
         }
         if ready.intersects(Readiness::IN) {
-            self.wake_one(key, WaitMode::Consumer);
+            self.wake_exclusive(context, key, WaitMode::Consumer, u32::MAX);
         }
         if ready.intersects(Readiness::OUT) {
-            self.wake_one(key, WaitMode::Producer);
+            self.wake_exclusive(context, key, WaitMode::Producer, u32::MAX);
         }
     }
 
-    /// Wakes the next exclusive waiter. Returns whether there was one.
-    pub(crate) fn wake_one(&mut self, key: WaitKey, mode: WaitMode) -> bool {
-        self.wake_one_if(key, mode, |_| true)
-    }
-
-    /// Like [`Self::wake_one`], among the waiters whose value `is_wanted` accepts.
-    pub(crate) fn wake_one_if(&mut self, key: WaitKey, mode: WaitMode, is_wanted: impl Fn(u32) -> bool) -> bool {
-        let Some(id) = self.wait_queues.find(key, mode, is_wanted) else { return false };
-        self.wake_waiter(id);
-        if let Some(task) = self.tasks.get_mut(&id) {
+    /// Wakes the next exclusive waiter whose value is at most `max_value`.
+    pub(crate) fn wake_exclusive(&mut self, context: &mut Context, key: WaitKey, mode: WaitMode, max_value: u32) {
+        let Some(id) = context.wait_queues.find(key, mode, |value| value <= max_value) else { return };
+        self.wake_waiter(context, id);
+        if let Some(task) = self.by_id.get_mut(&id) {
             task.wakeup = Some((key, mode));
         }
-        true
     }
 
     /// Ends the wait of a task, which may be the running one if its syscall is about to block.
-    fn wake_waiter(&mut self, id: TaskId) {
-        let task = self.tasks.get_mut(&id).expect("a task leaves its wait queues before it is removed");
+    fn wake_waiter(&mut self, context: &mut Context, id: TaskId) {
+        let task = self.by_id.get_mut(&id).expect("a task leaves its wait queues before it is removed");
         task.progress.is_woken = true;
-        self.wake_task(id);
-        self.leave_wait_queues(id);
+        self.wake_task(context, id);
+        self.leave_wait_queues(context, id);
     }
 
     /// Passes on the wake-up of a task that has retried its syscall.
-    pub(crate) fn finish_wakeup(&mut self, id: TaskId) {
-        let Some(task) = self.tasks.get_mut(&id) else { return };
+    pub(crate) fn finish_wakeup(&mut self, context: &mut Context, id: TaskId) {
+        let Some(task) = self.by_id.get_mut(&id) else { return };
         let Some((key, mode)) = task.wakeup.take() else { return };
         let waits_again = task.wait_entries.iter().any(|entry| (entry.0, entry.1) == (key, mode));
         // The next waiter would find the same, unless it has a shorter message.
         if !waits_again || matches!(key, WaitKey::MessageSender(_)) {
-            self.wake_successor(key, mode);
+            context.emit(Event::WakeupUsed(key, mode));
         }
     }
 
     /// Passes on the wake-up of a task that will not retry its syscall soon.
-    pub(crate) fn abandon_wakeup(&mut self, id: TaskId) {
-        let Some((key, mode)) = self.tasks.get_mut(&id).and_then(|task| task.wakeup.take()) else { return };
-        match key {
-            WaitKey::Epoll(epoll) if !self.wait_queues.has_waiter_in(key, mode) => self.repeat_exclusive_events(epoll),
-            _ => self.wake_successor(key, mode),
+    pub(crate) fn abandon_wakeup(&mut self, context: &mut Context, id: TaskId) {
+        if let Some((key, mode)) = self.by_id.get_mut(&id).and_then(|task| task.wakeup.take()) {
+            context.emit(Event::WakeupAbandoned(key, mode));
         }
     }
 
-    /// Wakes the next exclusive waiter if the object is ready for it.
-    fn wake_successor(&mut self, key: WaitKey, mode: WaitMode) {
-        if !self.wait_queues.has_waiter_in(key, mode) {
+    /// Makes a blocked task runnable, so that its syscall is retried. Interrupts one that runs on another CPU.
+    pub(crate) fn wake_task(&mut self, context: &mut Context, id: TaskId) {
+        let Some(task) = self.by_id.get_mut(&id) else { return };
+        if task.state == TaskState::Running {
+            return self.interrupt_task(id);
+        }
+        if task.state != TaskState::Blocked {
             return;
         }
-        let is_consumer = mode == WaitMode::Consumer;
-        let wanted = if is_consumer { Readiness::IN } else { Readiness::OUT };
-        let is_ready = match key {
-            WaitKey::MessageSender(id) => return self.wake_message_sender(id),
-            WaitKey::MessageReceiver { queue, is_negated, kind } => self.has_message(queue, kind, is_negated),
-            WaitKey::Pipe(id) => self.pipe_ready(id, true, true).intersects(wanted),
-            WaitKey::Event(id) => self.eventfd_ready(id).intersects(wanted),
-            WaitKey::Queue(id) | WaitKey::QueueReceiver(id) => self.posix_queues.readiness(id).intersects(wanted),
-            WaitKey::Epoll(id) => self.epolls.may_have_events(id),
-            WaitKey::Socket(id) if is_consumer => self.socket_ready(id).intersects(wanted),
-            WaitKey::Socket(id) => self.socket(id).is_ok_and(|socket| socket.admits_peers()),
-            // Only the waiter can read the word of a futex.
-            _ => true,
-        };
-        if is_ready {
-            self.wake_one(key, mode);
+        task.state = TaskState::Ready;
+        self.leave_wait_queues(context, id);
+        self.run_queue.push_back(id);
+    }
+
+    /// Removes a task from all wait queues, cancels its timeout, and passes on its exclusive wake-up.
+    pub(crate) fn leave_wait_queues(&mut self, context: &mut Context, id: TaskId) {
+        let Some(task) = self.by_id.get_mut(&id) else { return };
+        for entry in task.wait_entries.drain(..) {
+            context.wait_queues.remove(entry);
+            if matches!(entry.0, WaitKey::Semaphore { .. }) {
+                context.emit(Event::SemaphoreWaitEnded(id));
+            }
         }
+        if let Some(alarm) = task.alarm.take() {
+            context.alarms.cancel(alarm);
+        }
+        if task.wakeup.is_some() {
+            self.abandon_wakeup(context, id);
+        }
+    }
+
+    /// Wakes the waiters of `key` in all modes.
+    pub(crate) fn wake_waiters(&mut self, context: &mut Context, key: WaitKey) {
+        for id in context.wait_queues.take(key, u32::MAX, usize::MAX) {
+            if let Some(task) = self.by_id.get_mut(&id) {
+                task.progress.is_woken = true;
+            }
+            self.wake_task(context, id);
+        }
+    }
+
+    /// Ends a wait whose timeout has expired.
+    pub(crate) fn time_out(&mut self, context: &mut Context, id: TaskId) {
+        if let Some(task) = self.by_id.get_mut(&id) {
+            task.alarm = None;
+            task.progress.timed_out = true;
+        }
+        self.wake_task(context, id);
+    }
+
+    /// Wakes a task, and lets it run before all others.
+    pub(crate) fn wake_first(&mut self, context: &mut Context, id: TaskId) {
+        self.wake_task(context, id);
+        self.run_queue.move_to_front(id);
     }
 }

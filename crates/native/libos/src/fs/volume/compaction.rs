@@ -5,10 +5,11 @@
 //! of each later commit. Invariant: the new log describes everything before the [`Cursor`] as the old log does.
 
 use super::{id_of, ino_of, volume_of};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use pollux_volume::{Checkpoint, Geometry, Transaction, VolumeWriter};
 use serde::{Deserialize, Serialize};
 
@@ -70,20 +71,27 @@ impl Vfs {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Returns the geometry of a compaction that must start now, if any.
-    fn next_compaction(&mut self, index: usize, writer: &VolumeWriter, transaction: &Transaction) -> Option<Geometry> {
+    fn next_compaction(
+        &mut self,
+        context: &Context,
+        index: usize,
+        writer: &VolumeWriter,
+        transaction: &Transaction,
+    ) -> Option<Geometry> {
         let volume = &self.vfs.volumes[index];
         let Some(capacity) = self.disks.list[index].new_capacity.take() else {
             return writer.needs_compaction(transaction, volume.metadata_bytes).then_some(volume.geometry);
         };
         let resized = volume.geometry.resized(capacity);
-        Some(resized.filter(|new| new.image_bytes <= self.config.volumes[index].bytes).unwrap_or(volume.geometry))
+        Some(resized.filter(|new| new.image_bytes <= context.config.volumes[index].bytes).unwrap_or(volume.geometry))
     }
 
     /// Passes the transaction of a commit to `writer`, with the next part of a compaction if one is due.
     pub(super) fn write_metadata(
         &mut self,
+        context: &Context,
         index: usize,
         writer: &mut VolumeWriter,
         transaction: Transaction,
@@ -94,7 +102,7 @@ impl Libos {
         let Compaction { geometry, cursor } = if let Some(running) = self.disks.list[index].compaction.take() {
             checkpoint.add_commit(&transaction);
             running
-        } else if let Some(geometry) = self.next_compaction(index, writer, &transaction) {
+        } else if let Some(geometry) = self.next_compaction(context, index, writer, &transaction) {
             Compaction { geometry, cursor: start }
         } else {
             if !transaction.is_empty() {
@@ -102,7 +110,7 @@ impl Libos {
             }
             return Ok(());
         };
-        let base_bytes = (self.config.max_memory / MEMORY_DIVISOR).clamp(*PART_BYTES.start(), *PART_BYTES.end());
+        let base_bytes = (context.config.max_memory / MEMORY_DIVISOR).clamp(*PART_BYTES.start(), *PART_BYTES.end());
         let part_bytes = base_bytes as usize + PART_BYTES_PER_COMMIT_BYTE * transaction.len();
         let max_bytes = if writer.can_commit(&transaction) { checkpoint.bytes() + part_bytes } else { usize::MAX };
         let next = self.vfs.encode_files(cursor, &mut checkpoint, max_bytes);

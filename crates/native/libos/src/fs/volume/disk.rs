@@ -9,9 +9,11 @@ use super::compaction::Compaction;
 use super::paging::Paging;
 use super::volume_of;
 use crate::abi::Errno;
-use crate::backend::Backend;
+use crate::backend::{Backend, TaskId};
+use crate::context::{Context, Event};
+use crate::fs::FileSystem;
+use crate::fs::block_statistics::BlockStatistics;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::PAGE;
 use crate::wait_queue::{Alarm, WaitKey};
 use crate::{LibosConfig, VolumeConfig};
@@ -30,8 +32,6 @@ const WRITEBACK_DELAY_NS: u64 = 5_000_000_000;
 const MAX_REQUESTS: usize = 128;
 /// A commit starts when so many inodes and directory entries have changed. At twice as many, new entries wait.
 const MAX_CHANGES: usize = 16 << 10;
-/// Exit status when a volume cannot be used.
-const EXIT_VOLUME_FAILED: i32 = 1;
 /// How many errors of a volume are printed.
 const MAX_REPORTS: u32 = 16;
 
@@ -119,33 +119,13 @@ impl Disks {
         }
     }
 
-    pub(crate) fn needs_poll(&self) -> bool {
-        self.needs_poll || !self.cache.reads.is_empty() && self.has_room()
-    }
-
-    /// Returns what a task waits for after [`Errno::WAIT_FOR_DISK`]. If an earlier miss has been ignored, that may be an
-    /// unrelated read, after which the task tries again.
-    pub(crate) fn take_wait_key(&mut self) -> WaitKey {
-        self.cache.awaited_read.take().map_or(WaitKey::PageCache, WaitKey::DiskRead)
-    }
-
     fn has_room(&self) -> bool {
         self.in_flight < MAX_REQUESTS
-    }
-
-    /// Returns whether any volume is still loading.
-    pub(crate) fn is_loading(&self) -> bool {
-        self.list.iter().any(|disk| !disk.is_mounted)
     }
 
     /// Returns the number of dirty pages on one volume at which its writers wait.
     pub(super) fn max_dirty_pages(&self) -> u64 {
         self.cache.max_dirty_pages().div_ceil(self.list.len() as u64)
-    }
-
-    /// Returns how many bytes may be written after one call of [`Libos::throttle_writes`].
-    pub(crate) fn max_write_bytes(&self) -> u64 {
-        (self.cache.max_dirty_pages() * PAGE).min(1 << 20)
     }
 
     pub(crate) fn state_hash(&self) -> u64 {
@@ -184,18 +164,19 @@ impl Disk {
     }
 }
 
-impl Libos {
-    /// Applies an [`pollux_types::Input::DiskDone`]. The data of a read goes straight into the cache.
-    pub fn complete_disk_request(
+impl FileSystem {
+    /// See [`crate::Libos::complete_disk_request`].
+    pub(crate) fn complete_disk_request(
         &mut self,
+        context: &mut Context,
         slot: SlotId,
         request: RequestId,
         status: DiskStatus,
         data: &[u8],
         backend: &mut dyn Backend,
     ) {
-        self.now = self.now.max(backend.now());
-        self.block_statistics.complete(slot, request, self.now);
+        context.now = context.now.max(backend.now());
+        self.block_statistics.complete(slot, request, context.now);
         let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
         let disk = &mut self.disks.list[index];
         let succeeded = status == DiskStatus::Ok;
@@ -209,7 +190,7 @@ impl Libos {
                     false => Err("disk I/O error".into()),
                 };
                 if let Err(reason) = result {
-                    self.fail_volume(index, &format!("cannot be read: {reason}"));
+                    self.fail_volume(context, index, &format!("cannot be read: {reason}"));
                 }
             }
             (Purpose::Miss(read), _) => {
@@ -217,22 +198,21 @@ impl Libos {
                 self.disks.finished_reads.push((read, status));
             }
             (Purpose::Resize(Resize { capacity, image_bytes }), _) if succeeded => {
-                self.config.volumes[index].bytes = self.config.volumes[index].bytes.max(image_bytes);
-                self.resize_volume(slot, capacity, image_bytes);
+                context.config.volumes[index].bytes = context.config.volumes[index].bytes.max(image_bytes);
+                self.resize_volume(context, slot, capacity, image_bytes);
             }
             (Purpose::Resize(_), _) => {
-                self.set_volume_headroom(slot, 0);
-                self.report_volume_error(index, "keeps its size: disk I/O error");
+                self.set_volume_headroom(context, slot, 0);
+                self.report_volume_error(context, index, "keeps its size: disk I/O error");
             }
             (Purpose::Writer, DiskState::Open(writer)) => writer.handle_completion(request, succeeded),
             _ => {}
         }
     }
 
-    /// Extends the image of a volume to `image_bytes`. If that succeeds, a compaction sets `capacity`, in bytes. Files
-    /// that exceed it stay, and cannot grow. It rewrites all metadata, even if `capacity` is 0 and so changes nothing.
-    pub fn resize_volume(&mut self, slot: SlotId, capacity: u64, image_bytes: u64) {
-        let mut disks = self.disks.list.iter_mut().zip(&self.config.volumes);
+    /// See [`crate::Libos::resize_volume`].
+    pub(crate) fn resize_volume(&mut self, context: &Context, slot: SlotId, capacity: u64, image_bytes: u64) {
+        let mut disks = self.disks.list.iter_mut().zip(&context.config.volumes);
         if let Some((disk, config)) = disks.find(|(disk, _)| disk.slot == slot) {
             if image_bytes >= config.bytes + PAGE {
                 disk.extension = Some(Resize { capacity, image_bytes });
@@ -245,18 +225,18 @@ impl Libos {
     }
 
     /// Shuts the machine down, since it cannot run without the volume.
-    fn fail_volume(&mut self, index: usize, message: &str) {
+    fn fail_volume(&mut self, context: &mut Context, index: usize, message: &str) {
         self.disks.list[index].state = DiskState::Closed;
         self.disks.list[index].reports = 0;
-        self.report_volume_error(index, message);
-        self.exit_status = self.exit_status.filter(|&status| status != 0).or(Some(EXIT_VOLUME_FAILED));
+        self.report_volume_error(context, index, message);
+        context.emit(Event::VolumeFailed);
     }
 
-    pub(super) fn report_volume_error(&mut self, index: usize, message: &str) {
+    pub(super) fn report_volume_error(&mut self, context: &mut Context, index: usize, message: &str) {
         if self.disks.list[index].reports < MAX_REPORTS {
             self.disks.list[index].reports += 1;
-            let mount_path = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
-            self.write_notice(None, &format!("the volume at {mount_path} {message}"));
+            let mount_path = String::from_utf8_lossy(&context.config.volumes[index].mount_path).into_owned();
+            context.write_notice(None, &format!("the volume at {mount_path} {message}"));
         }
     }
 
@@ -272,7 +252,7 @@ impl Libos {
     }
 
     /// Schedules background write-back if any volume may be dirty, and requests it at once for one with many changes.
-    pub(crate) fn arm_writeback_timer(&mut self) {
+    pub(crate) fn arm_writeback_timer(&mut self, context: &mut Context) {
         for index in 0..self.disks.list.len() {
             if self.has_many_changes(index) {
                 self.request_commit(index);
@@ -280,13 +260,13 @@ impl Libos {
         }
         if self.needs_writeback_timer() {
             self.disks.is_writeback_armed = true;
-            self.alarms.set(VirtTime(self.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
+            context.alarms.set(VirtTime(context.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
         }
     }
 
     /// Returns whether the next syscall has no disk work to do.
     pub(crate) fn disks_are_idle(&self) -> bool {
-        !self.disks.needs_poll() && !self.needs_writeback_timer()
+        !self.disks_need_poll() && !self.needs_writeback_timer()
     }
 
     pub(crate) fn fire_writeback_timer(&mut self) {
@@ -328,11 +308,11 @@ impl Libos {
     }
 
     /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
-    pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
+    pub(crate) fn poll_disks(&mut self, context: &mut Context, backend: &mut dyn Backend) {
         for (read, status) in core::mem::take(&mut self.disks.finished_reads) {
             self.disks.cache.awaited_read.take_if(|id| *id == read.id);
-            self.wake_all(WaitKey::DiskRead(read.id));
-            self.wake_all(WaitKey::PageCache);
+            context.wake_all(WaitKey::DiskRead(read.id));
+            context.wake_all(WaitKey::PageCache);
             if let Some(index) = volume_of(read.ino)
                 && status != DiskStatus::Ok
                 && read.extent.pages == 1
@@ -341,6 +321,7 @@ impl Libos {
                 let name = String::from_utf8_lossy(&name);
                 let offset = read.extent.page * PAGE;
                 self.report_volume_error(
+                    context,
                     index,
                     &format!("has a damaged or unreadable block: byte {offset} of {name:?}"),
                 );
@@ -355,23 +336,22 @@ impl Libos {
         self.enforce_paging_limit(backend);
         for index in 0..self.disks.list.len() {
             let state = core::mem::take(&mut self.disks.list[index].state);
-            match self.advance_disk(index, state, backend) {
+            match self.advance_disk(context, index, state, backend) {
                 Ok(state) => self.disks.list[index].state = state,
-                Err(message) => self.fail_volume(index, &message),
+                Err(message) => self.fail_volume(context, index, &message),
             }
         }
-        self.issue_requests();
+        self.issue_requests(context);
         self.disks.needs_poll = false;
-        self.complete_durable_requests(backend);
     }
 
-    pub(crate) fn issue_requests(&mut self) {
+    pub(crate) fn issue_requests(&mut self, context: &mut Context) {
         // Reads come first, so that each precedes the commit after which its blocks can be reused.
         while self.disks.has_room()
             && let Some(read) = self.disks.cache.reads.pop_front()
         {
             if let Some(index) = volume_of(read.ino) {
-                self.issue(index, read.extent.read(), Purpose::Miss(read));
+                self.issue(context, index, read.extent.read(), Purpose::Miss(read));
             }
         }
         for index in 0..self.disks.list.len() {
@@ -391,28 +371,34 @@ impl Libos {
                     _ => None,
                 };
                 let Some((op, purpose)) = next else { break };
-                self.issue(index, op, purpose);
+                self.issue(context, index, op, purpose);
             }
         }
     }
 
-    fn issue(&mut self, index: usize, op: DiskOp, purpose: Purpose) {
+    fn issue(&mut self, context: &mut Context, index: usize, op: DiskOp, purpose: Purpose) {
         let disk = &mut self.disks.list[index];
         let request = DiskRequest { slot: disk.slot, request: disk.next_request, op };
-        self.block_statistics.start(&request, self.now);
-        self.outputs.push_back(Output::Disk(request));
+        self.block_statistics.start(&request, context.now);
+        context.outputs.push_back(Output::Disk(request));
         disk.requests.insert(disk.next_request, purpose);
         disk.next_request += 1;
         self.disks.in_flight += 1;
     }
 
-    fn advance_disk(&mut self, index: usize, state: DiskState, backend: &mut dyn Backend) -> Result<DiskState, String> {
+    fn advance_disk(
+        &mut self,
+        context: &mut Context,
+        index: usize,
+        state: DiskState,
+        backend: &mut dyn Backend,
+    ) -> Result<DiskState, String> {
         let mut writer = match state {
             DiskState::Loading(reader) if reader.next_read().is_none() => {
                 let (tree, Some(position)) = reader.into_parts() else { return Err("cannot be read".into()) };
-                let id = self.config.seed.iter().fold(1, |id: u64, &byte| id.wrapping_mul(257) ^ u64::from(byte));
+                let id = context.config.seed.iter().fold(1, |id: u64, &byte| id.wrapping_mul(257) ^ u64::from(byte));
                 let mut writer = Box::new(VolumeWriter::new(position, id.max(1)));
-                self.mount_volume(index, tree, &mut writer, backend)
+                self.mount_volume(context, index, tree, &mut writer, backend)
                     .map_err(|reason| format!("cannot be mounted: {reason}"))?;
                 self.request_commit(index);
                 writer
@@ -428,7 +414,7 @@ impl Libos {
                 WriterState::Failed if !disk.awaits_retry => {
                     disk.started_commit = disk.requested_commit;
                     disk.awaits_retry = true;
-                    self.finish_commit(index, Some(Errno::EIO));
+                    self.finish_commit(context, index, Some(Errno::EIO));
                 }
                 WriterState::Failed if is_requested => {
                     disk.awaits_retry = false;
@@ -437,14 +423,14 @@ impl Libos {
                 WriterState::Failed | WriterState::Busy => break,
                 WriterState::Idle if disk.finished_commit < disk.started_commit => {
                     self.end_commit(index, backend);
-                    self.finish_commit(index, None);
+                    self.finish_commit(context, index, None);
                 }
-                WriterState::Idle if is_requested => self.commit(index, &mut writer, backend)?,
+                WriterState::Idle if is_requested => self.commit(context, index, &mut writer, backend)?,
                 WriterState::Idle if disk.has_compaction() && disk.error.is_none() => {
                     disk.requested_commit = disk.started_commit + 1;
                 }
                 WriterState::Idle if self.vfs.volumes[index].is_erased => {
-                    self.seed_erased_volume(index, &mut writer, backend)
+                    self.seed_erased_volume(context, index, &mut writer, backend)
                         .map_err(|reason| format!("cannot be mounted: {reason}"))?;
                     self.request_commit(index);
                 }
@@ -460,18 +446,24 @@ impl Libos {
         Ok(DiskState::Open(writer))
     }
 
-    fn finish_commit(&mut self, index: usize, error: Option<Errno>) {
+    fn finish_commit(&mut self, context: &mut Context, index: usize, error: Option<Errno>) {
         let disk = &mut self.disks.list[index];
         disk.finished_commit = disk.started_commit;
         disk.error = error;
         if error.is_none() {
             disk.durable_commit = disk.finished_commit;
         }
-        self.wake_all(WaitKey::Disk(index));
-        self.wake_all(WaitKey::PageCache);
+        context.wake_all(WaitKey::Disk(index));
+        context.wake_all(WaitKey::PageCache);
     }
 
-    fn commit(&mut self, index: usize, writer: &mut VolumeWriter, backend: &mut dyn Backend) -> Result<(), String> {
+    fn commit(
+        &mut self,
+        context: &mut Context,
+        index: usize,
+        writer: &mut VolumeWriter,
+        backend: &mut dyn Backend,
+    ) -> Result<(), String> {
         // The previous commit may have succeeded only when it was retried.
         self.end_commit(index, backend);
         self.scan_mapped_files(index, backend);
@@ -479,33 +471,97 @@ impl Libos {
         self.disks.list[index].started_commit += 1;
         // Stores into the holes of a mapped file cannot be refused, and may have exceeded the capacity.
         if self.vfs.volumes[index].dirty_pages > writer.free_blocks() {
-            self.finish_commit(index, Some(Errno::ENOSPC));
+            self.finish_commit(context, index, Some(Errno::ENOSPC));
             return Ok(());
         }
         let transaction = self.begin_commit(index, writer, backend).ok_or("cannot be written: out of memory")?;
-        self.wake_all(WaitKey::PageCache);
-        Ok(self.write_metadata(index, writer, transaction)?)
+        context.wake_all(WaitKey::PageCache);
+        Ok(self.write_metadata(context, index, writer, transaction)?)
     }
 
     /// Flushes all volumes for shutdown. Returns whether that has finished.
-    pub(crate) fn close_disks(&mut self, backend: &mut dyn Backend) -> bool {
+    pub(crate) fn close_disks(&mut self, context: &mut Context, backend: &mut dyn Backend) -> bool {
         if !core::mem::replace(&mut self.disks.is_closing, true) {
             for index in 0..self.disks.list.len() {
                 _ = self.request_commit(index);
             }
         }
-        self.poll_disks(backend);
+        self.poll_disks(context, backend);
         self.disks.in_flight == 0
     }
 
     /// Reports the volumes whose last commit failed.
-    pub(crate) fn report_lost_changes(&mut self) {
+    pub(crate) fn report_lost_changes(&mut self, context: &mut Context) {
         for index in 0..self.disks.list.len() {
             let disk = &self.disks.list[index];
             if let Some(Err(errno)) = disk.commit_result(disk.finished_commit) {
                 let cause = if errno == Errno::ENOSPC { "it is full" } else { "disk I/O error" };
-                self.fail_volume(index, &format!("lost its latest changes: {cause}"));
+                self.fail_volume(context, index, &format!("lost its latest changes: {cause}"));
             }
         }
+    }
+
+    pub(crate) fn disks_need_poll(&self) -> bool {
+        self.disks.needs_poll || !self.disks.cache.reads.is_empty() && self.disks.has_room()
+    }
+
+    /// Returns what a task waits for after [`Errno::WAIT_FOR_DISK`]. If an earlier miss has been ignored, that may be an
+    /// unrelated read, after which the task tries again.
+    pub(crate) fn take_disk_wait_key(&mut self) -> WaitKey {
+        self.disks.cache.awaited_read.take().map_or(WaitKey::PageCache, WaitKey::DiskRead)
+    }
+
+    /// Returns whether any volume is still loading.
+    pub(crate) fn is_loading_volumes(&self) -> bool {
+        self.disks.list.iter().any(|disk| !disk.is_mounted)
+    }
+
+    /// Returns how many bytes may be written after one call of [`Libos::throttle_writes`].
+    pub(crate) fn max_write_bytes(&self) -> u64 {
+        (self.disks.cache.max_dirty_pages() * PAGE).min(1 << 20)
+    }
+
+    /// See [`crate::Libos::cache_bytes`].
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.disks.cache.bytes() + self.paged_bytes() + self.disks.paging.pinned_bytes
+    }
+
+    /// Returns the result of a commit that [`Self::request_commit`] has returned, once it has finished.
+    pub(crate) fn commit_result(&self, volume: usize, commit: u64) -> Option<Result<(), Errno>> {
+        self.disks.list[volume].commit_result(commit)
+    }
+
+    #[inline]
+    pub(crate) fn volume_count(&self) -> usize {
+        self.disks.list.len()
+    }
+
+    pub(crate) fn block_statistics(&self) -> &BlockStatistics {
+        &self.block_statistics
+    }
+
+    /// Returns the task that has had to wait in the middle of a write to a file on a volume.
+    pub(crate) fn unfinished_writer(&self, ino: Ino) -> Option<TaskId> {
+        self.vfs.volumes[volume_of(ino)?].writers.get(&ino).copied()
+    }
+
+    /// Notes that `task` must wait in the middle of a write to a file on a volume.
+    pub(crate) fn suspend_write(&mut self, ino: Ino, task: TaskId) {
+        let volume = volume_of(ino).expect("only a write to a volume waits");
+        self.vfs.volumes[volume].writers.insert(ino, task);
+    }
+
+    /// Notes that a write to a file on a volume has ended, and wakes the writers that have waited for that.
+    pub(crate) fn finish_write(&mut self, context: &mut Context, ino: Ino) {
+        let Some(volume) = volume_of(ino) else { return };
+        if self.vfs.volumes[volume].writers.remove(&ino).is_some() {
+            context.wake_all(WaitKey::PageCache);
+        }
+    }
+
+    /// Makes sure that a file's volume is committed within the write-back delay.
+    pub(crate) fn schedule_writeback(&mut self, context: &mut Context, ino: Ino) {
+        self.vfs.mark_dirty(ino);
+        self.arm_writeback_timer(context);
     }
 }

@@ -10,10 +10,10 @@ use super::volume_of;
 use super::writeback::VolumeState;
 use crate::abi::Errno;
 use crate::backend::{Backend, PAGE_CACHE, SharedMemoryId};
+use crate::fs::FileSystem;
 use crate::fs::contents::{FileContents, page_chunks};
 use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::{PAGE, SharedObject, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -102,7 +102,7 @@ impl Vfs {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Returns `None` unless `ino` is a regular file on a volume.
     pub(crate) fn volume_file<'a>(&'a mut self, ino: Ino, backend: &'a mut dyn Backend) -> Option<VolumeFile<'a>> {
         let volume = self.vfs.volumes.get_mut(volume_of(ino)?)?;

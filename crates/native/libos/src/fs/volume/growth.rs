@@ -7,10 +7,11 @@
 use super::volume_of;
 use super::writeback::VolumeState;
 use crate::abi::Errno;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{InodeData, Vfs};
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::PAGE;
 use crate::wait_queue::WaitKey;
 use pollux_types::SlotId;
@@ -61,35 +62,34 @@ impl Vfs {
     }
 }
 
-impl Libos {
-    /// Sets by how many bytes the capacity of a volume may grow from now on.
-    pub fn set_volume_headroom(&mut self, slot: SlotId, bytes: u64) {
-        if let Some(index) = self.config.volumes.iter().position(|volume| volume.slot == slot) {
+impl FileSystem {
+    /// See [`crate::Libos::set_volume_headroom`].
+    pub(crate) fn set_volume_headroom(&mut self, context: &mut Context, slot: SlotId, bytes: u64) {
+        if let Some(index) = context.config.volumes.iter().position(|volume| volume.slot == slot) {
             self.vfs.volumes[index].headroom_bytes = bytes;
-            self.wake_all(WaitKey::PageCache);
+            context.wake_all(WaitKey::PageCache);
         }
     }
 
-    /// Returns what the backend must answer with [`Libos::resize_volume`] or [`Libos::set_volume_headroom`].
-    #[must_use]
-    pub fn growth_request(&self) -> Option<GrowthRequest> {
+    /// See [`crate::Libos::growth_request`].
+    pub(crate) fn growth_request(&self, context: &Context) -> Option<GrowthRequest> {
         self.vfs.volumes.iter().enumerate().find_map(|(index, volume)| {
             if volume.usable_headroom() == 0 || !self.disks.list[index].can_resize() {
                 return None;
             }
             let geometry = volume.geometry;
-            let bytes = (geometry.capacity / 4).max(MIN_FREE_BYTES) + self.mapped_hole_bytes(volume);
+            let bytes = (geometry.capacity / 4).max(MIN_FREE_BYTES) + self.mapped_hole_bytes(context, volume);
             if !volume.has_less_than(bytes, (geometry.max_metadata_bytes() / 4).max(MIN_FREE_METADATA_BYTES)) {
                 return None;
             }
             let step = (geometry.capacity / 2).max(MIN_STEP_BYTES).min(volume.usable_headroom());
             let Geometry { capacity, image_bytes, .. } = geometry.resized(geometry.capacity + step)?;
-            Some(GrowthRequest { slot: self.config.volumes[index].slot, capacity, image_bytes })
+            Some(GrowthRequest { slot: context.config.volumes[index].slot, capacity, image_bytes })
         })
     }
 
     /// Returns how much a guest could add through its mappings, whose stores cannot wait.
-    fn mapped_hole_bytes(&self, volume: &VolumeState) -> u64 {
+    fn mapped_hole_bytes(&self, context: &Context, volume: &VolumeState) -> u64 {
         let holes = volume.writably_mapped.iter().take(MAX_MAPPED_FILES).map(|&ino| {
             match self.vfs.get(ino).map(|inode| &inode.data) {
                 Ok(InodeData::File(FileContents::OnVolume { size, data })) => {
@@ -98,7 +98,7 @@ impl Libos {
                 _ => 0,
             }
         });
-        holes.sum::<u64>().min(self.config.max_memory)
+        holes.sum::<u64>().min(context.config.max_memory)
     }
 
     /// Makes the caller wait while a file's volume is nearly full and can grow.

@@ -8,11 +8,12 @@ use super::ino_of;
 use crate::LibosConfig;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::Backend;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::image::{self, RootImageError};
 use crate::fs::vfs::{FIRST_MINOR, InodeData, S_IFDIR, S_IFMT, Vfs};
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::PAGE;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -194,10 +195,11 @@ fn describe_conflicts(paths: &[Path]) -> String {
     )
 }
 
-impl Libos {
+impl FileSystem {
     /// Applies what has changed in the host's files since the last start. Returns why it cannot.
     pub(super) fn apply_host_files(
         &mut self,
+        context: &mut Context,
         index: usize,
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
@@ -215,14 +217,14 @@ impl Libos {
         if !plan.conflicts.is_empty() {
             return Err(describe_conflicts(&plan.conflicts));
         }
-        let now = self.wall_clock();
+        let now = context.wall_clock();
         for path in &plan.removals {
             self.vfs.remove_path(root, path, now);
         }
         for path in &plan.copies {
             // The guest may have removed a directory that has not changed on the host.
             for len in 1..=path.len() {
-                self.copy_host_file(index, source, &path[..len], writer, backend)?;
+                self.copy_host_file(context, index, source, &path[..len], writer, backend)?;
             }
         }
         for (path, mode) in plan.new_modes {
@@ -231,7 +233,7 @@ impl Libos {
                 inode.mode = mode;
             }
         }
-        self.reap_orphans(backend);
+        self.reap_orphans(context, backend);
         let manifest = postcard::to_extend(&plan.manifest, Vec::new()).map_err(|_| TOO_SMALL)?;
         xattrs.insert(MANIFEST_NAME.into(), manifest);
         self.vfs.replace_xattrs(root, xattrs);
@@ -244,6 +246,7 @@ impl Libos {
     /// that exists stays as it is.
     fn copy_host_file(
         &mut self,
+        context: &Context,
         index: usize,
         source: Ino,
         path: &[Vec<u8>],
@@ -272,7 +275,7 @@ impl Libos {
             InodeData::Directory(_) => InodeData::empty_directory(),
             other => other.clone(),
         };
-        let now = self.wall_clock();
+        let now = context.wall_clock();
         self.vfs.remove_path(root, path, now);
         let ino = self.vfs.add_beside(directory, new.mode, data, now);
         self.vfs.link(directory, name, ino, now).map_err(|_| INVALID)?;

@@ -9,8 +9,9 @@ use super::paging::{CHUNK_BYTES, CHUNK_PAGES, chunk_pages};
 use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::ids::Ino;
-use crate::kernel::Libos;
 use crate::vma::{PAGE, SharedObject, Vma, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -133,7 +134,7 @@ impl VolumeFile<'_> {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Makes a file on a volume resident, and returns its object. Returns `None` for any other file.
     pub(crate) fn volume_object(
         &mut self,
@@ -165,11 +166,11 @@ impl Libos {
     }
 
     /// Pins a file if it is on a volume. Fails with `ENOMEM` if the pinned files would exceed the machine's memory size.
-    pub(crate) fn pin_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<(), Errno> {
+    pub(crate) fn pin_file(&mut self, context: &mut Context, ino: Ino, backend: &mut dyn Backend) -> Result<(), Errno> {
         let Some(file) = self.volume_file(ino, backend) else { return Ok(()) };
         if !file.is_pinned() {
             let pages = file.data.blocks().len();
-            self.reserve_pinned_pages(ino, pages, backend)?;
+            self.reserve_pinned_pages(context, ino, pages, backend)?;
         }
         self.volume_object(ino, backend)?;
         self.volume_file(ino, backend).ok_or(Errno::ENOENT)?.pin()
@@ -179,7 +180,13 @@ impl Libos {
         self.vfs.volumes.iter().flat_map(|volume| &volume.resident).copied().collect()
     }
 
-    fn reserve_pinned_pages(&mut self, ino: Ino, pages: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
+    fn reserve_pinned_pages(
+        &mut self,
+        context: &mut Context,
+        ino: Ino,
+        pages: u64,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
         let fits = |os: &mut Self, backend: &mut dyn Backend| {
             let mut total = pages;
             for ino in os.resident_files() {
@@ -188,10 +195,10 @@ impl Libos {
                     .filter(VolumeFile::is_pinned)
                     .map_or(0, |file| file.data.blocks().len());
             }
-            total * PAGE <= os.config.max_memory
+            total * PAGE <= context.config.max_memory
         };
         // The sizes include holes, so they are an upper bound.
-        if self.disks.paging.pinned_bytes + pages * PAGE <= self.config.max_memory || fits(self, backend) {
+        if self.disks.paging.pinned_bytes + pages * PAGE <= context.config.max_memory || fits(self, backend) {
             return Ok(());
         }
         let unwritten = self.release_unmapped_files(false, backend);
@@ -204,6 +211,7 @@ impl Libos {
         }
         if let Some(index) = volume_of(ino) {
             self.report_volume_error(
+                context,
                 index,
                 "cannot map a file: programs and libraries must fit into memory; raise --memory",
             );

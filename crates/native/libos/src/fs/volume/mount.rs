@@ -3,8 +3,9 @@
 //! An ephemeral volume is erased in one commit and seeded in the next, because only then are its old blocks free.
 
 use super::{ino_of, minor};
-use crate::Libos;
 use crate::backend::Backend;
+use crate::context::Context;
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{Device, FIRST_MINOR, Inode, InodeData, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
 use crate::ids::Ino;
@@ -124,10 +125,11 @@ impl Vfs {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Loads `tree`, and applies the changes of the host's files. New files can be read only after the next commit.
     pub(super) fn mount_volume(
         &mut self,
+        context: &mut Context,
         index: usize,
         tree: VolumeTree,
         writer: &mut VolumeWriter,
@@ -135,29 +137,30 @@ impl Libos {
     ) -> Result<(), String> {
         self.vfs.volumes[index].geometry = writer.geometry();
         if tree.nodes.is_empty() {
-            self.seed_volume(index, writer, backend)?;
-        } else if self.config.volumes[index].is_ephemeral {
+            self.seed_volume(context, index, writer, backend)?;
+        } else if context.config.volumes[index].is_ephemeral {
             self.vfs.load_volume(index, tree);
-            self.erase_volume(index, backend);
+            self.erase_volume(context, index, backend);
             return Ok(());
         } else {
             self.vfs.load_volume(index, tree);
         }
-        self.apply_host_files(index, writer, backend)
+        self.apply_host_files(context, index, writer, backend)
     }
 
     /// Removes all files but the root. [`Self::seed_erased_volume`] must follow the next commit.
-    fn erase_volume(&mut self, index: usize, backend: &mut dyn Backend) {
+    fn erase_volume(&mut self, context: &mut Context, index: usize, backend: &mut dyn Backend) {
         let root = ino_of(index, pollux_volume::ROOT);
-        self.vfs.remove_files_below(root, self.wall_clock());
+        self.vfs.remove_files_below(root, context.wall_clock());
         self.vfs.replace_xattrs(root, BTreeMap::new());
-        self.reap_orphans(backend);
+        self.reap_orphans(context, backend);
         self.vfs.volumes[index].is_erased = true;
     }
 
     /// Makes a volume whose erasure is durable like a new one.
     pub(super) fn seed_erased_volume(
         &mut self,
+        context: &mut Context,
         index: usize,
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
@@ -167,21 +170,22 @@ impl Libos {
         // The seed replaces the root, and counts it again.
         volume.pages = 0;
         volume.metadata_bytes = 0;
-        self.seed_volume(index, writer, backend)?;
-        self.apply_host_files(index, writer, backend)
+        self.seed_volume(context, index, writer, backend)?;
+        self.apply_host_files(context, index, writer, backend)
     }
 
     /// Gives a volume without files its root, and the image's files at its mount point.
     fn seed_volume(
         &mut self,
+        context: &Context,
         index: usize,
         writer: &mut VolumeWriter,
         backend: &mut dyn Backend,
     ) -> Result<(), &'static str> {
         let in_image = self.vfs.volumes[index].seed.and_then(|seed| seed.directory);
-        let directory = in_image.unwrap_or_else(|| self.vfs.add_root(FIRST_MINOR, self.wall_clock()));
+        let directory = in_image.unwrap_or_else(|| self.vfs.add_root(FIRST_MINOR, context.wall_clock()));
         self.seed_from_image(index, directory, writer, backend)?;
-        if in_image.is_some() || !self.config.volumes[index].is_ephemeral {
+        if in_image.is_some() || !context.config.volumes[index].is_ephemeral {
             self.set_owner_of_new_volume(index);
         } else if let Ok(root) = self.vfs.get_mut(ino_of(index, pollux_volume::ROOT)) {
             root.mode = S_IFDIR | EPHEMERAL_MODE;
@@ -194,7 +198,7 @@ impl Libos {
     fn set_owner_of_new_volume(&mut self, index: usize) {
         let root = ino_of(index, pollux_volume::ROOT);
         let volume = &self.vfs.volumes[index];
-        let user = volume.seed.map_or((0, 0), |seed| self.containers.owner_of(seed.container));
+        let user = volume.seed.and_then(|seed| self.container_owners.get(&seed.container)).copied().unwrap_or((0, 0));
         let is_empty = !self.vfs.has_entries(Some(root)) && !self.vfs.has_entries(volume.host_files);
         let on_host = volume.host_files.and_then(|ino| self.permissions(ino).ok());
         let Ok(inode) = self.vfs.get_mut(root) else { return };

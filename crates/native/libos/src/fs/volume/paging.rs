@@ -10,9 +10,10 @@ use super::file::VolumeFile;
 use super::mapped::Residence;
 use super::volume_of;
 use crate::abi::Errno;
-use crate::backend::{Access, AddressSpaceId, Backend, TaskId};
+use crate::backend::{Access, Backend, TaskId};
+use crate::fs::FileSystem;
 use crate::ids::Ino;
-use crate::kernel::Libos;
+use crate::task::Tasks;
 use crate::vma::{Backing, PAGE, Vma};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec;
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 /// The unit of paging.
 pub(super) const CHUNK_PAGES: u64 = 16;
-pub(super) const CHUNK_BYTES: u64 = CHUNK_PAGES * PAGE;
+pub(crate) const CHUNK_BYTES: u64 = CHUNK_PAGES * PAGE;
 /// A fault right behind a chunk in the object pages in up to this many more.
 const READAHEAD_CHUNKS: u64 = 16;
 /// The limit is never lower, so that an instruction and a syscall can have all their chunks at once.
@@ -33,9 +34,6 @@ const BATCH_DIVISOR: u64 = 8;
 /// exit cannot wait for the disk.
 const MAX_LOCK_FILE_BYTES: u64 = 1 << 20;
 const LOCK_FILE_DIVISOR: u64 = 4;
-/// A transfer pages in this much at a time. Each of its buffers counts as at least `MIN_BUFFER_BYTES`.
-const WINDOW_BYTES: u64 = 1 << 20;
-const MIN_BUFFER_BYTES: u64 = 16 << 10;
 /// The chunks of so many faults of a thread stay, because one instruction may need all of them.
 const FAULTS_IN_USE: usize = 8;
 
@@ -106,20 +104,6 @@ impl Paging {
         Some(chunk)
     }
 
-    /// Returns whether any mapping may have pages that are not in memory.
-    pub(crate) fn is_active(&self) -> bool {
-        !self.files.is_empty()
-    }
-
-    pub(crate) fn is_paged(&self, ino: Ino) -> bool {
-        self.files.contains(&ino)
-    }
-
-    /// Lets the chunks that a thread has needed be paged out.
-    pub(crate) fn end_use(&mut self, task: TaskId) {
-        self.in_use.remove(&task);
-    }
-
     fn begin_use(&mut self, task: Option<TaskId>, chunk: Chunk, max_chunks: usize) {
         let Some(chunks) = task.map(|task| self.in_use.entry(task).or_default()) else { return };
         if chunks.back() != Some(&chunk) {
@@ -128,12 +112,6 @@ impl Paging {
         while chunks.len() > max_chunks {
             chunks.pop_front();
         }
-    }
-
-    /// Returns the file of a mapping and its offset in that, if the file is paged.
-    fn file_of(&self, vma: &Vma) -> Option<(Ino, u64)> {
-        let has_object = matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
-        vma.file.filter(|&(ino, _)| has_object && self.is_paged(ino))
     }
 }
 
@@ -195,26 +173,24 @@ impl VolumeFile<'_> {
     }
 }
 
-impl Libos {
-    /// Returns the memory of the mapped files that can be paged out, in bytes.
-    #[must_use]
-    pub fn paged_bytes(&self) -> u64 {
+impl FileSystem {
+    /// See [`crate::Libos::paged_bytes`].
+    pub(crate) fn paged_bytes(&self) -> u64 {
         self.disks.paging.bytes()
     }
 
-    /// Returns the limit for [`Libos::paged_bytes`].
-    #[must_use]
-    pub fn paging_limit(&self) -> u64 {
+    /// See [`crate::Libos::paging_limit`].
+    pub(crate) fn paging_limit(&self) -> u64 {
         self.disks.paging.limit_bytes
     }
 
-    /// Sets that limit, in bytes. It takes effect at the next step.
-    pub fn set_paging_limit(&mut self, bytes: u64) {
+    /// See [`crate::Libos::set_paging_limit`].
+    pub(crate) fn set_paging_limit(&mut self, bytes: u64) {
         self.disks.paging.limit_bytes = bytes.max(MIN_LIMIT_BYTES);
         self.disks.needs_poll |= self.disks.paging.is_over_limit();
     }
 
-    fn is_paged_in(&self, ino: Ino, index: u64) -> bool {
+    pub(crate) fn is_paged_in(&self, ino: Ino, index: u64) -> bool {
         let resident = self.vfs.stored_data(ino).and_then(|data| data.resident());
         resident.is_none_or(|resident| resident.has_page(chunk_pages(index).start))
     }
@@ -237,88 +213,6 @@ impl Libos {
         Ok(())
     }
 
-    /// Pages in the chunk whose absence has caused a fault. Returns `None` for any other fault.
-    pub(crate) fn page_in_after_fault(
-        &mut self,
-        space: AddressSpaceId,
-        addr: u64,
-        access: Access,
-        backend: &mut dyn Backend,
-    ) -> Option<Result<(), Errno>> {
-        let space = self.spaces.get(&space)?;
-        let (range, vma) = space.vmas.get(addr)?;
-        let (ino, offset) = self.disks.paging.file_of(vma)?;
-        let index = (offset + (addr - range.start)) / CHUNK_BYTES;
-        let is_allowed = space.accessible_len(&self.objects, addr, 1, access == Access::Store) == 1
-            && (access != Access::Fetch || vma.protection.execute);
-        if !is_allowed || self.is_paged_in(ino, index) {
-            return None;
-        }
-        // Changes that the volume cannot take would fill the memory.
-        let error = volume_of(ino).and_then(|volume| self.disks.list[volume].error());
-        if let Some(errno) = error
-            && access == Access::Store
-            && self.disks.paging.is_over_limit()
-        {
-            return Some(Err(errno));
-        }
-        self.disks.paging.begin_use(self.current, Chunk { ino, index }, FAULTS_IN_USE);
-        Some(self.page_in(ino, index, backend))
-    }
-
-    /// Pages in an accessible range for the running thread's syscall. Fails with `WAIT_FOR_DISK` or `EFAULT`.
-    pub(crate) fn page_in_range(
-        &mut self,
-        space: AddressSpaceId,
-        range: Range<u64>,
-        backend: &mut dyn Backend,
-    ) -> Result<(), Errno> {
-        for (part, vma) in self.spaces.get(&space).ok_or(Errno::EFAULT)?.clipped(range) {
-            let Some((ino, offset)) = self.disks.paging.file_of(&vma) else { continue };
-            for index in offset / CHUNK_BYTES..(offset + (part.end - part.start)).div_ceil(CHUNK_BYTES) {
-                self.disks.paging.begin_use(self.current, Chunk { ino, index }, usize::MAX);
-                match self.page_in(ino, index, backend) {
-                    Ok(()) => {}
-                    Err(Errno::WAIT_FOR_DISK) => return Err(Errno::WAIT_FOR_DISK),
-                    Err(_) => return Err(Errno::EFAULT),
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns how many bytes of `buffers`, each an address and a length, a transfer may page in at once. That is all of
-    /// them if they are not in paged files, and at least one.
-    pub(crate) fn paging_window(&self, space: AddressSpaceId, buffers: &[(u64, u64)]) -> u64 {
-        let mut allowance = WINDOW_BYTES;
-        let mut total = 0;
-        for &(addr, len) in buffers {
-            let parts = self.spaces.get(&space).map(|space| space.clipped(addr..addr.saturating_add(len)));
-            for (part, _) in parts.into_iter().flatten().filter(|(_, vma)| self.disks.paging.file_of(vma).is_some()) {
-                let part_len = part.end - part.start;
-                if part_len > allowance {
-                    return total + (part.start - addr) + allowance;
-                }
-                allowance = allowance.saturating_sub(part_len.max(MIN_BUFFER_BYTES));
-            }
-            total += len;
-        }
-        total
-    }
-
-    /// Returns how many bytes at the start of an accessible range are in memory.
-    pub(crate) fn paged_in_len(&self, space: AddressSpaceId, range: Range<u64>) -> u64 {
-        let space = if self.disks.paging.is_active() { self.spaces.get(&space) } else { None };
-        for (part, vma) in space.map(|space| space.clipped(range.clone())).unwrap_or_default() {
-            let Some((ino, offset)) = self.disks.paging.file_of(&vma) else { continue };
-            let mut indices = offset / CHUNK_BYTES..(offset + (part.end - part.start)).div_ceil(CHUNK_BYTES);
-            if let Some(index) = indices.find(|&index| !self.is_paged_in(ino, index)) {
-                return part.start + (index * CHUNK_BYTES).saturating_sub(offset) - range.start;
-            }
-        }
-        range.end - range.start
-    }
-
     /// Pages out the oldest chunks if there are too many. Those with changes follow after their commit.
     pub(crate) fn enforce_paging_limit(&mut self, backend: &mut dyn Backend) {
         if !self.disks.paging.is_over_limit() {
@@ -329,7 +223,7 @@ impl Libos {
         }
         let target_bytes = self.disks.paging.limit_bytes / BATCH_DIVISOR * (BATCH_DIVISOR - 1);
         let mut released = BTreeMap::<Ino, Vec<Range<u64>>>::new();
-        self.disks.paging.in_use.retain(|task, _| self.tasks.contains_key(task));
+
         let in_use: BTreeSet<Chunk> = self.disks.paging.in_use.values().flatten().copied().collect();
         let mut lock_file_chunks = self.disks.paging.limit_bytes / LOCK_FILE_DIVISOR / CHUNK_BYTES;
         for _ in 0..self.disks.paging.chunks.len() {
@@ -359,5 +253,58 @@ impl Libos {
                 let _ = file.backend.page_out(resident.object, &ranges);
             }
         }
+    }
+
+    /// Returns whether any mapping may have pages that are not in memory.
+    pub(crate) fn has_paged_files(&self) -> bool {
+        !self.disks.paging.files.is_empty()
+    }
+
+    pub(crate) fn is_paged(&self, ino: Ino) -> bool {
+        self.disks.paging.files.contains(&ino)
+    }
+
+    /// Lets the chunks that a thread has needed be paged out.
+    pub(crate) fn end_paging_use(&mut self, task: TaskId) {
+        self.disks.paging.in_use.remove(&task);
+    }
+
+    /// Returns the file of a mapping and its offset in that, if the file is paged.
+    pub(crate) fn paged_file_of(&self, vma: &Vma) -> Option<(Ino, u64)> {
+        let has_object = matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
+        vma.file.filter(|&(ino, _)| has_object && self.is_paged(ino))
+    }
+
+    /// Pages in the chunk at which the running task has faulted, and keeps it until that task has made progress.
+    pub(crate) fn page_in_for_fault(
+        &mut self,
+        tasks: &Tasks,
+        ino: Ino,
+        index: u64,
+        access: Access,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        // Changes that the volume cannot take would fill the memory.
+        let error = volume_of(ino).and_then(|volume| self.disks.list[volume].error());
+        if let Some(errno) = error
+            && access == Access::Store
+            && self.disks.paging.is_over_limit()
+        {
+            return Err(errno);
+        }
+        self.disks.paging.begin_use(tasks.current_task(), Chunk { ino, index }, FAULTS_IN_USE);
+        self.page_in(ino, index, backend)
+    }
+
+    /// Pages in a chunk, and keeps it until the running task's syscall has ended.
+    pub(crate) fn page_in_for_syscall(
+        &mut self,
+        tasks: &Tasks,
+        ino: Ino,
+        index: u64,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        self.disks.paging.begin_use(tasks.current_task(), Chunk { ino, index }, usize::MAX);
+        self.page_in(ino, index, backend)
     }
 }

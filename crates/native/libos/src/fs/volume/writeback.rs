@@ -5,8 +5,8 @@
 
 use super::cache::SlotState;
 use super::{id_of, ino_of, volume_of};
-use crate::Libos;
 use crate::backend::{Backend, TaskId};
+use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{Inode, InodeData, Vfs};
 use crate::ids::Ino;
@@ -260,7 +260,7 @@ impl Vfs {
     }
 }
 
-impl Libos {
+impl FileSystem {
     /// Passes the dirty pages to `writer`, which must have blocks for them, and returns the transaction for all changes.
     /// Returns `None` if the backend has lost a page.
     pub(super) fn begin_commit(

@@ -90,7 +90,7 @@ impl SyscallContext<'_> {
                 }
             }
         }
-        self.os.poll_disks(self.backend);
+        self.os.fs.poll_disks(&mut self.os.context, self.backend);
         Ok(done)
     }
 

@@ -43,13 +43,13 @@ impl SyscallContext<'_> {
         let node = self.lookup_at(fd, path, at_flags);
         self.task().credentials = own;
         let node = node?;
-        let stat = self.os.stat(node)?;
-        if access & X_OK != 0 && stat.mode & S_IFMT == S_IFREG && !self.os.allows_exec(node) {
+        let stat = self.os.fs.stat(&self.os.context, &self.os.tasks, node)?;
+        if access & X_OK != 0 && stat.mode & S_IFMT == S_IFREG && !self.os.fs.allows_exec(node) {
             return Err(Errno::EACCES.into());
         }
         Permissions::from(stat).check(&who, access)?;
         if access & W_OK != 0 && matches!(stat.mode & S_IFMT, S_IFREG | S_IFDIR | S_IFLNK) {
-            self.os.check_writable(node)?;
+            self.os.fs.check_writable(node)?;
         }
         Ok(0)
     }
@@ -64,7 +64,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_fchmod(&mut self, fd: i32, mode: u32) -> SyscallResult {
         let file = self.file(fd)?;
-        self.os.chmod(self.pid, Node::Open(file), mode)?;
+        self.os.fs.chmod(&mut self.os.context, &self.os.tasks, self.pid, Node::Open(file), mode)?;
         Ok(0)
     }
 
@@ -74,7 +74,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_fchmodat2(&mut self, fd: i32, path: u64, mode: u32, flags: u32) -> SyscallResult {
         let node = self.lookup_at(fd, path, AtFlags::parse(flags)?)?;
-        self.os.chmod(self.pid, node, mode)?;
+        self.os.fs.chmod(&mut self.os.context, &self.os.tasks, self.pid, node, mode)?;
         Ok(0)
     }
 
@@ -98,7 +98,7 @@ impl SyscallContext<'_> {
 
     fn chown(&mut self, node: Node, uid: u32, gid: u32) -> SyscallResult {
         let [uid, gid] = [uid, gid].map(|id| (id != KEEP_ID).then_some(id));
-        self.os.chown(self.pid, node, uid, gid)?;
+        self.os.fs.chown(&mut self.os.context, &self.os.tasks, self.pid, node, uid, gid)?;
         Ok(0)
     }
 
@@ -145,7 +145,7 @@ impl SyscallContext<'_> {
             _ => self.lookup_at(fd, path, AtFlags::parse(flags)?)?,
         };
         let [atime, mtime] = times.unwrap_or([Ok(NewTime::Now); 2]);
-        self.os.set_times(self.pid, node, [atime?, mtime?])?;
+        self.os.fs.set_times(&mut self.os.context, &self.os.tasks, self.pid, node, [atime?, mtime?])?;
         Ok(0)
     }
 }

@@ -40,8 +40,8 @@ impl SyscallContext<'_> {
     /// Truncates the buffers at the first inaccessible byte, and to one window of paged files. Fails with `EFAULT` if
     /// nothing remains.
     pub(crate) fn accessible_prefix(&mut self, mut iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
-        if self.os.disks.paging.is_active() {
-            iovecs = slice_iovecs(&iovecs, 0, self.os.paging_window(self.space, &iovecs));
+        if self.os.fs.has_paged_files() {
+            iovecs = slice_iovecs(&iovecs, 0, self.os.memory.paging_window(&self.os.fs, self.space, &iovecs));
         }
         let mut is_truncated = false;
         for (addr, len) in &mut iovecs {

@@ -46,7 +46,13 @@ impl SyscallContext<'_> {
         };
         let room = self.accessible_len(addr, len.min(MAX_LISTING_BYTES).into(), true) as usize;
         let mut records = Vec::new();
-        for entry in self.os.list_directory(node, offset, room / RECORD_OVERHEAD_BYTES + 1)? {
+        for entry in self.os.fs.list_directory(
+            &self.os.context,
+            &self.os.tasks,
+            node,
+            offset,
+            room / RECORD_OVERHEAD_BYTES + 1,
+        )? {
             let record = encode_entry(&entry, is_64);
             if records.len() + record.len() > room {
                 if records.is_empty() {
@@ -60,7 +66,7 @@ impl SyscallContext<'_> {
         self.write(addr, &records)?;
         self.file_description(fd)?.offset = offset;
         if let Node::File(ino, _) = node {
-            self.os.record_read(ino, flags, true);
+            self.os.fs.record_read(&mut self.os.context, ino, flags, true);
         }
         Ok(records.len() as u64)
     }
@@ -68,12 +74,17 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_getcwd(&mut self, addr: u64, len: u64) -> SyscallResult {
         let cwd = self.process().cwd;
         let root = self.process().root;
-        let mut path = self.os.path_of(cwd);
+        let mut path = self.os.fs.path_of(cwd);
         if !path.starts_with(b"/") {
-            return Err(if self.os.stat(cwd)?.nlink == 0 { Errno::ENOENT } else { Errno::ENAMETOOLONG }.into());
+            return Err(if self.os.fs.stat(&self.os.context, &self.os.tasks, cwd)?.nlink == 0 {
+                Errno::ENOENT
+            } else {
+                Errno::ENAMETOOLONG
+            }
+            .into());
         }
-        if root != self.os.vfs.mounts.root_of(container_of(self.pid)) {
-            path = match path.strip_prefix(&self.os.path_of(root)[..]) {
+        if root != self.os.fs.vfs().mounts.root_of(container_of(self.pid)) {
+            path = match path.strip_prefix(&self.os.fs.path_of(root)[..]) {
                 Some([]) => b"/".to_vec(),
                 Some(relative @ [b'/', ..]) => relative.to_vec(),
                 _ => [b"(unreachable)", &path[..]].concat(),
@@ -89,9 +100,10 @@ impl SyscallContext<'_> {
 
     /// Returns the directory behind `node`, if the caller may search it.
     fn searchable_directory(&self, node: Node) -> Result<Node, Errno> {
-        let node = self.os.underlying_node(node).filter(|&node| self.os.is_directory(node)).ok_or(Errno::ENOTDIR)?;
+        let node =
+            self.os.fs.underlying_node(node).filter(|&node| self.os.fs.is_directory(node)).ok_or(Errno::ENOTDIR)?;
         if let Node::File(ino, _) = node {
-            self.os.check_permission(self.pid, ino, X_OK)?;
+            self.os.fs.check_permission(&self.os.tasks, self.pid, ino, X_OK)?;
         }
         Ok(node)
     }
@@ -108,9 +120,9 @@ impl SyscallContext<'_> {
 
     fn change_directory(&mut self, node: Node) -> SyscallResult {
         let node = self.searchable_directory(node)?;
-        self.os.vfs.acquire(node);
+        self.os.fs.acquire_node(node);
         let old = core::mem::replace(&mut self.process().cwd, node);
-        self.os.vfs.release(old);
+        self.os.fs.release_node(old);
         Ok(0)
     }
 
@@ -118,7 +130,7 @@ impl SyscallContext<'_> {
         let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
         let node = self.searchable_directory(node)?;
         self.credentials().require(CAP_SYS_CHROOT)?;
-        self.os.ino_of(node).ok_or(Errno::ENOTDIR)?;
+        self.os.fs.ino_of(node).ok_or(Errno::ENOTDIR)?;
         self.process().root = node;
         Ok(0)
     }

@@ -3,6 +3,7 @@
 //! Source: epoll_create(2), epoll_ctl(2), epoll_wait(2).
 
 use crate::abi::{Errno, abi_structs};
+use crate::fs::epoll::WatchRequest;
 use crate::fs::file::FileKind;
 use crate::ids::EpollId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
@@ -31,7 +32,7 @@ impl SyscallContext<'_> {
         if flags & !EPOLL_CLOEXEC != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let id = self.os.epolls.create();
+        let id = self.os.fs.create_epoll();
         Ok(self.open_anonymous(FileKind::Epoll(id), flags | O_RDWR, b"anon_inode:[eventpoll]")?)
     }
 
@@ -51,14 +52,13 @@ impl SyscallContext<'_> {
         let key = (fd as u32, file);
         match operation {
             _ if epoll_file == file => return Err(Errno::EINVAL.into()),
-            EPOLL_CTL_ADD | EPOLL_CTL_MOD => self.os.set_epoll_watch(
-                id,
-                key,
-                event.events,
-                u64::from_ne_bytes(event.data),
-                operation == EPOLL_CTL_ADD,
-            )?,
-            EPOLL_CTL_DEL => self.os.epolls.delete(id, key)?,
+            EPOLL_CTL_ADD | EPOLL_CTL_MOD => {
+                let is_new = operation == EPOLL_CTL_ADD;
+                let request = WatchRequest { events: event.events, data: u64::from_ne_bytes(event.data), is_new };
+                let state = self.os.poll_events(file);
+                self.os.fs.set_epoll_watch(&mut self.os.context, id, key, request, state)?;
+            }
+            EPOLL_CTL_DEL => self.os.fs.delete_epoll_watch(id, key)?,
             _ => return Err(Errno::EINVAL.into()),
         }
         Ok(0)

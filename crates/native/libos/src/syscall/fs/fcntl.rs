@@ -7,11 +7,11 @@ use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{FileKind, is_writable};
 use crate::fs::lease::LeaseKind;
 use crate::fs::permission::Permissions;
-use crate::fs::sigio::Recipient;
 use crate::fs::vfs::Device;
 use crate::ids::FileId;
 use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::task::signal::Recipient;
 use alloc::format;
 use linux_raw_sys::general::{
     self, _NSIG, F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GET_RW_HINT, F_GET_SEALS, F_GETFD, F_GETFL, F_GETLEASE,
@@ -46,7 +46,7 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_fcntl(&mut self, fd: i32, command: u32, arg: u64) -> SyscallResult {
         let allows_path = matches!(command, F_DUPFD | F_DUPFD_CLOEXEC | F_GETFD | F_SETFD | F_GETFL);
         let file = if allows_path { self.file_or_path(fd)? } else { self.file(fd)? };
-        let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
+        let description = self.os.fs.file(file).ok_or(Errno::EBADF)?;
         let flags = description.flags;
         let pipe = description.kind.pipe().ok_or(Errno::EBADF);
         let value = arg as u32;
@@ -70,25 +70,24 @@ impl SyscallContext<'_> {
                 let owner = self.read_value(arg)?;
                 self.set_owner_ex(file, owner)?;
             }
-            F_GETSIG => return Ok(self.os.files.signal_owners.get(file).signal.into()),
+            F_GETSIG => return Ok(self.os.fs.signal_owner(file).signal.into()),
             F_SETSIG if value > _NSIG => return Err(Errno::EINVAL.into()),
-            F_SETSIG => self.os.files.signal_owners.get_mut(file).signal = value,
-            F_GETPIPE_SZ => return Ok(self.os.pipe_capacity(pipe?) as u64),
-            F_SETPIPE_SZ => return Ok(self.os.resize_pipe(pipe?, value)? as u64),
-            F_GET_SEALS => return Ok(self.os.seals(ino?).into()),
+            F_SETSIG => self.os.fs.set_io_signal(file, value),
+            F_GETPIPE_SZ => return Ok(self.os.fs.pipe_capacity(pipe?) as u64),
+            F_SETPIPE_SZ => return Ok(self.os.fs.resize_pipe(&mut self.os.context, pipe?, value)? as u64),
+            F_GET_SEALS => return Ok(self.os.fs.seals(ino?).into()),
             F_ADD_SEALS if !is_writable(flags) => return Err(Errno::EPERM.into()),
-            F_ADD_SEALS => self.os.add_seals(ino?, value)?,
+            F_ADD_SEALS => self.os.fs.add_seals(ino?, value)?,
             F_GETLEASE => {
-                return Ok(LEASE_TYPES
-                    [ino.map_or(LeaseKind::None, |ino| self.os.files.leases.get(ino, file)) as usize]
+                return Ok(LEASE_TYPES[ino.map_or(LeaseKind::None, |ino| self.os.fs.lease_of(ino, file)) as usize]
                     .0
                     .into());
             }
             F_SETLEASE => {
                 let (_, kind) = LEASE_TYPES.into_iter().find(|entry| entry.0 == value).ok_or(Errno::EINVAL)?;
-                self.os.set_lease(self.pid, ino?, (fd, file), kind)?;
+                self.os.fs.set_lease(&mut self.os.context, &self.os.tasks, self.pid, ino?, (fd, file), kind)?;
             }
-            F_NOTIFY => self.os.watch_directory(self.pid, (fd, file), value)?,
+            F_NOTIFY => self.os.fs.watch_directory(&self.os.tasks, self.pid, (fd, file), value)?,
             F_GET_RW_HINT | F_SET_RW_HINT => return Err(self.refuse("F_SET_RW_HINT", Errno::EINVAL).into()),
             _ => return Err(Errno::EINVAL.into()),
         }
@@ -96,25 +95,27 @@ impl SyscallContext<'_> {
     }
 
     fn set_status_flags(&mut self, fd: i32, file: FileId, flags: u32) -> Result<(), Errno> {
-        let old = self.os.files.get(file).ok_or(Errno::EBADF)?.flags;
+        let old = self.os.fs.file(file).ok_or(Errno::EBADF)?.flags;
         if flags & !old & O_NOATIME != 0 {
-            Permissions::from(self.os.stat(Node::Open(file))?).require_owner(&self.credentials())?;
+            Permissions::from(self.os.fs.stat(&self.os.context, &self.os.tasks, Node::Open(file))?)
+                .require_owner(&self.credentials())?;
         }
-        let description = self.os.files.get_mut(file).ok_or(Errno::EBADF)?;
+        let description = self.os.fs.file_mut(file).ok_or(Errno::EBADF)?;
         if flags & O_DIRECT != 0 && description.kind.pipe().is_none() && !matches!(description.kind, FileKind::File(_))
         {
             return Err(Errno::EINVAL);
         }
         description.flags = old & !SETFL_MASK | flags & SETFL_MASK;
         if (flags ^ old) & FASYNC != 0 {
-            self.os.set_async(file, fd, flags & FASYNC != 0);
+            let key = self.os.poll_file(file).1;
+            self.os.fs.set_async(file, fd, key, flags & FASYNC != 0);
         }
         Ok(())
     }
 
     /// Returns who receives a file's signals. The ID is 0 if there is no such thread, process or group.
     fn owner_ex(&self, file: FileId) -> OwnerEx {
-        let Some((recipient, _)) = self.os.files.signal_owners.get(file).recipient else { return OwnerEx::default() };
+        let Some((recipient, _)) = self.os.fs.signal_owner(file).recipient else { return OwnerEx::default() };
         let (kind, id) = match recipient {
             Recipient::Thread(id) => (F_OWNER_TID, id),
             Recipient::Process(id) => (F_OWNER_PID, id),
@@ -122,7 +123,7 @@ impl SyscallContext<'_> {
         };
         OwnerEx {
             kind,
-            id: if self.os.processes_of(recipient).is_empty() { 0 } else { crate::ids::visible_id(self.pid, id) },
+            id: if self.os.tasks.processes_of(recipient).is_empty() { 0 } else { crate::ids::visible_id(self.pid, id) },
         }
     }
 
@@ -147,17 +148,18 @@ impl SyscallContext<'_> {
         };
         let is_unused = [Recipient::Thread(id), Recipient::Process(id), Recipient::Group(id)]
             .iter()
-            .all(|&any| self.os.processes_of(any).is_empty());
+            .all(|&any| self.os.tasks.processes_of(any).is_empty());
         if id != 0 && is_unused {
             return Err(Errno::ESRCH);
         }
-        self.os.files.signal_owners.get_mut(file).recipient = Some((recipient, self.credentials().uid()));
+        let sender = self.credentials().uid();
+        self.os.fs.set_io_recipient(file, recipient, sender);
         Ok(())
     }
 
     pub(crate) fn sys_ioctl(&mut self, fd: i32, request: u32, arg: u64) -> SyscallResult {
         let file = self.file(fd)?;
-        let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
+        let description = self.os.fs.file(file).ok_or(Errno::EBADF)?;
         let flags = description.flags;
         match (request, description.kind.clone()) {
             (FIOCLEX | FIONCLEX, _) => self.descriptor(fd)?.close_on_exec = request == FIOCLEX,
@@ -167,15 +169,18 @@ impl SyscallContext<'_> {
             }
             (FIOASYNC, _) => {
                 let is_enabled = self.read_value::<i32>(arg)? != 0;
-                if is_enabled != (flags & FASYNC != 0) && !self.os.set_async(file, fd, is_enabled) {
+                let key = self.os.poll_file(file).1;
+                if is_enabled != (flags & FASYNC != 0) && !self.os.fs.set_async(file, fd, key, is_enabled) {
                     return Err(Errno::ENOTTY.into());
                 }
             }
             (FIONREAD, _) => self.write_value(arg, &self.os.readable_bytes(file)?)?,
             (FIGETBSZ, _) => self.write_value(arg, &(BLOCK_SIZE as i32))?,
-            (FIOQSIZE, FileKind::File(_) | FileKind::Directory(_)) => {
-                self.write_value(arg, &(self.os.stat(Node::Open(file))?.blocks * crate::fs::contents::BLOCK_BYTES))?
-            }
+            (FIOQSIZE, FileKind::File(_) | FileKind::Directory(_)) => self.write_value(
+                arg,
+                &(self.os.fs.stat(&self.os.context, &self.os.tasks, Node::Open(file))?.blocks
+                    * crate::fs::contents::BLOCK_BYTES),
+            )?,
             (RNDGETENTCNT, FileKind::Device(Device::Random)) => self.write_value(arg, &ENTROPY_BITS)?,
             (FIOGETOWN | SIOCGPGRP, FileKind::Socket(_)) => self.write_value(arg, &self.owner_id(file))?,
             (FIOSETOWN | SIOCSPGRP, FileKind::Socket(_)) => {

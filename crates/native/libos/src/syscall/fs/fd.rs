@@ -21,17 +21,17 @@ impl SyscallContext<'_> {
     }
 
     fn unless_path(&self, file: FileId) -> Result<FileId, Errno> {
-        let is_path = self.os.files.get(file).is_none_or(|file| file.flags & O_PATH != 0);
+        let is_path = self.os.fs.file(file).is_none_or(|file| file.flags & O_PATH != 0);
         if is_path { Err(Errno::EBADF) } else { Ok(file) }
     }
 
     /// Returns the open file of any descriptor, including `O_PATH` descriptors.
     pub(crate) fn file_or_path(&mut self, fd: i32) -> Result<FileId, Errno> {
-        if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd) {
+        if let Some(entry) = self.os.fs.pinned_files().iter().find(|entry| entry.fd == fd) {
             return Ok(entry.file);
         }
         let file = self.installed_file(fd)?;
-        self.os.files.resolved.push(ResolvedFd { fd, file });
+        self.os.fs.note_resolved(ResolvedFd { fd, file });
         Ok(file)
     }
 
@@ -42,17 +42,13 @@ impl SyscallContext<'_> {
 
     /// Keeps references to all resolved files while the syscall blocks.
     pub(crate) fn pin_files(&mut self) {
-        let mut pinned = core::mem::take(&mut self.os.files.pinned);
-        while let Some(entry) = self.os.files.resolved.pop() {
-            self.os.files.add_ref(entry.file);
-            pinned.push(entry);
-        }
-        self.task().pinned_files = pinned;
+        self.os.fs.pin_resolved();
+        self.task().pinned_files = self.os.fs.take_pinned();
     }
 
     /// Returns whether the syscall has already blocked on a descriptor.
     pub(crate) fn is_retry(&self) -> bool {
-        !self.os.files.pinned.is_empty()
+        !self.os.fs.pinned_files().is_empty()
     }
 
     /// Like [`Self::file`], for `poll` and `select`. They keep their files open while they wait, but look the
@@ -67,7 +63,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn file_description(&mut self, fd: i32) -> Result<&mut OpenFile, Errno> {
         let file = self.file(fd)?;
-        self.os.files.get_mut(file).ok_or(Errno::EBADF)
+        self.os.fs.file_mut(file).ok_or(Errno::EBADF)
     }
 
     /// Returns the lowest free descriptor that is at least `min`.
@@ -88,7 +84,8 @@ impl SyscallContext<'_> {
     pub(crate) fn open_anonymous(&mut self, kind: FileKind, flags: u32, path: &[u8]) -> Result<u64, Errno> {
         let file = self
             .os
-            .open_file(kind.clone(), flags & !O_CLOEXEC, None, path.to_vec())
+            .fs
+            .open_file(&mut self.os.context, &self.os.tasks, kind.clone(), flags & !O_CLOEXEC, None, path.to_vec())
             .inspect_err(|_| self.os.release_object_of(&kind))?;
         self.install_fd(file, flags & O_CLOEXEC != 0, 0)
     }
@@ -96,11 +93,11 @@ impl SyscallContext<'_> {
     pub(crate) fn close(&mut self, fd: i32) -> SyscallResult {
         let file = self.installed_file(fd)?;
         self.process().fds.replace(fd as usize, None);
-        if self.os.files.get(file).is_some_and(|file| file.flags & O_PATH == 0) {
-            self.os.drop_record_locks(self.pid, file);
+        if self.os.fs.file(file).is_some_and(|file| file.flags & O_PATH == 0) {
+            self.os.fs.drop_record_locks(&mut self.os.context, &self.os.tasks, self.pid, file);
         }
         self.os.close_file(file);
-        self.os.reap_orphans(self.backend);
+        self.os.fs.reap_orphans(&mut self.os.context, self.backend);
         Ok(0)
     }
 
@@ -116,7 +113,7 @@ impl SyscallContext<'_> {
             return Err(self.refuse("CLOSE_RANGE_UNSHARE", Errno::EINVAL).into());
         }
         if flags & CLOSE_RANGE_UNSHARE != 0 {
-            self.os.sharing.unshare(Resource::Descriptors, self.pid);
+            self.os.tasks.unshare(Resource::Descriptors, self.pid);
         }
         for fd in u64::from(first)..(self.process().fds.len() as u64).min(u64::from(last) + 1) {
             if flags & CLOSE_RANGE_CLOEXEC == 0 {
@@ -138,7 +135,7 @@ impl SyscallContext<'_> {
 
     /// Assigns another descriptor, at least `min`, to an open file.
     pub(super) fn duplicate(&mut self, file: FileId, min: u32, close_on_exec: bool) -> SyscallResult {
-        self.os.files.add_ref(file);
+        self.os.fs.hold_file(file);
         Ok(self.install_fd(file, close_on_exec, min as usize)?)
     }
 

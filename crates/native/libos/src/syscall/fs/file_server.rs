@@ -93,9 +93,9 @@ impl SyscallContext<'_> {
             if server.has_failed {
                 return Ok(1);
             }
-            self.os.vfs.mounts.is_host_writing = true;
+            self.os.fs.set_host_writing(true);
             let step = self.take_file_step(server);
-            self.os.vfs.mounts.is_host_writing = false;
+            self.os.fs.set_host_writing(false);
             match step {
                 Ok(true) => {}
                 Ok(false) => match self.os.read_pipe(input, COPY_BUFFER_BYTES as usize)? {
@@ -142,7 +142,7 @@ impl SyscallContext<'_> {
                 let follow = if follows { Follow::Always } else { Follow::IfTrailingSlash };
                 let found = self.find_file(&path, follow).and_then(|lookup| {
                     let node = lookup.existing_node()?;
-                    if lookup.must_be_directory && !self.os.is_directory(node) {
+                    if lookup.must_be_directory && !self.os.fs.is_directory(node) {
                         return Err(Errno::ENOTDIR);
                     }
                     self.describe_file(node, self.path_from_root(&lookup))
@@ -162,15 +162,22 @@ impl SyscallContext<'_> {
                 server.path.clone_from(&to);
                 let source = self.find_file(&from, Follow::Never)?;
                 let target = self.find_file(&to, Follow::Never)?;
-                self.os.rename(self.pid, &source, &target, RenameFlags::empty())?;
-                self.os.reap_orphans(self.backend);
+                self.os.fs.rename(
+                    &mut self.os.context,
+                    &self.os.tasks,
+                    self.pid,
+                    &source,
+                    &target,
+                    RenameFlags::empty(),
+                )?;
+                self.os.fs.reap_orphans(&mut self.os.context, self.backend);
             }
             FileRequest::Remove(path) => {
                 server.path = path;
                 let lookup = self.find_file(&server.path, Follow::Never)?;
-                let is_directory = self.os.is_directory(lookup.existing_node()?);
-                self.os.remove(self.pid, &lookup, is_directory)?;
-                self.os.reap_orphans(self.backend);
+                let is_directory = self.os.fs.is_directory(lookup.existing_node()?);
+                self.os.fs.remove(&mut self.os.context, &self.os.tasks, self.pid, &lookup, is_directory)?;
+                self.os.fs.reap_orphans(&mut self.os.context, self.backend);
             }
         }
         Ok(())
@@ -181,12 +188,12 @@ impl SyscallContext<'_> {
             return Err(Errno::ENAMETOOLONG);
         }
         let root = self.process().root;
-        self.os.walk_with(self.pid, root, path, follow, Resolve::empty())
+        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, root, path, follow, Resolve::empty())
     }
 
     fn path_from_root(&self, lookup: &PathLookup) -> Vec<u8> {
-        let path = self.os.lookup_path(lookup);
-        let root = self.os.processes.get(&self.pid).map(|process| self.os.path_of(process.root));
+        let path = self.os.fs.lookup_path(lookup);
+        let root = self.os.tasks.process(self.pid).map(|process| self.os.fs.path_of(process.root));
         match root.and_then(|root| path.strip_prefix(&root[..])) {
             Some([]) => b"/".to_vec(),
             Some(relative @ [b'/', ..]) => relative.to_vec(),
@@ -195,9 +202,9 @@ impl SyscallContext<'_> {
     }
 
     fn describe_file(&self, node: Node, path: Vec<u8>) -> Result<FileEntry, Errno> {
-        let stat = self.os.stat(node)?;
+        let stat = self.os.fs.stat(&self.os.context, &self.os.tasks, node)?;
         let kind = match node {
-            Node::File(ino, _) => match &self.os.vfs.get(ino)?.data {
+            Node::File(ino, _) => match &self.os.fs.vfs().get(ino)?.data {
                 InodeData::File(_) => EntryKind::File { size: stat.size },
                 InodeData::Directory(_) => EntryKind::Directory,
                 InodeData::Symlink(target) => EntryKind::Symlink(target.to_vec()),
@@ -211,7 +218,14 @@ impl SyscallContext<'_> {
     }
 
     fn open_data_file(&mut self, (ino, node): (Ino, Node), flags: u32, path: &[u8]) -> Result<FileId, Errno> {
-        let id = self.os.open_file(FileKind::File(ino), flags, Some(node), path.to_vec())?;
+        let id = self.os.fs.open_file(
+            &mut self.os.context,
+            &self.os.tasks,
+            FileKind::File(ino),
+            flags,
+            Some(node),
+            path.to_vec(),
+        )?;
         self.install_fd(id, false, DATA_FD as usize)?;
         Ok(id)
     }
@@ -226,7 +240,9 @@ impl SyscallContext<'_> {
             return Ok(());
         };
         let node = self.find_file(&join(&tree.root, directory), Follow::Never).and_then(|found| found.existing_node());
-        let listing = node.and_then(|node| self.os.list_directory(node, *offset, 1)).unwrap_or_default();
+        let listing = node
+            .and_then(|node| self.os.fs.list_directory(&self.os.context, &self.os.tasks, node, *offset, 1))
+            .unwrap_or_default();
         let Some(next) = listing.into_iter().find(|entry| entry.name != b"." && entry.name != b"..") else {
             tree.directories.pop();
             return Ok(());
@@ -243,15 +259,15 @@ impl SyscallContext<'_> {
         let mut entry = self.describe_file(node, path)?;
         match (node, &entry.kind) {
             (Node::File(ino, _), EntryKind::Directory) => {
-                self.os.check_permission(self.pid, ino, R_OK)?;
+                self.os.fs.check_permission(&self.os.tasks, self.pid, ino, R_OK)?;
                 tree.directories.push((entry.path.clone(), 0));
             }
             (Node::File(ino, _), EntryKind::File { .. }) if tree.linked.contains_key(&ino) => {
                 entry.kind = EntryKind::HardLink(tree.linked[&ino].clone());
             }
             (Node::File(ino, _), &EntryKind::File { size }) => {
-                self.os.check_permission(self.pid, ino, R_OK)?;
-                if self.os.stat(node)?.nlink > 1 {
+                self.os.fs.check_permission(&self.os.tasks, self.pid, ino, R_OK)?;
+                if self.os.fs.stat(&self.os.context, &self.os.tasks, node)?.nlink > 1 {
                     tree.linked.insert(ino, entry.path.clone());
                 }
                 let id = self.open_data_file((ino, node), O_RDONLY, &server.path)?;
@@ -267,7 +283,7 @@ impl SyscallContext<'_> {
     fn send_data(&mut self, server: &mut FileServer) -> Result<(), Errno> {
         let Some(file) = &mut server.file else { return Ok(()) };
         let mut bytes = vec![0; (file.size - file.offset).min(COPY_BUFFER_BYTES) as usize];
-        if let read @ 1.. = self.os.read_file(file.ino, file.offset, &mut bytes, self.backend)? {
+        if let read @ 1.. = self.os.fs.read_file(file.ino, file.offset, &mut bytes, self.backend)? {
             bytes.truncate(read);
         }
         file.offset += bytes.len() as u64;
@@ -282,14 +298,14 @@ impl SyscallContext<'_> {
         let is_directory = entry.kind == EntryKind::Directory;
         let mut lookup = self.find_file(&entry.path, Follow::Never)?;
         match lookup.node {
-            Some(node @ Node::File(..)) if is_directory && self.os.is_directory(node) => {
+            Some(node @ Node::File(..)) if is_directory && self.os.fs.is_directory(node) => {
                 return self.apply_attributes(node, &entry);
             }
             Some(_) if is_directory => return Err(Errno::ENOTDIR),
             // A new inode leaves programs that run or have mapped the old one undisturbed.
             Some(_) => {
-                self.os.remove(self.pid, &lookup, false)?;
-                self.os.reap_orphans(self.backend);
+                self.os.fs.remove(&mut self.os.context, &self.os.tasks, self.pid, &lookup, false)?;
+                self.os.fs.reap_orphans(&mut self.os.context, self.backend);
                 lookup.node = None;
             }
             None => {}
@@ -303,11 +319,11 @@ impl SyscallContext<'_> {
             }
             EntryKind::HardLink(source) => {
                 let source = self.find_file(source, Follow::Never)?.existing_node()?;
-                return self.os.link(self.pid, source, &lookup);
+                return self.os.fs.link(&mut self.os.context, &self.os.tasks, self.pid, source, &lookup);
             }
             EntryKind::Symlink(_) | EntryKind::Special => return Err(Errno::EINVAL),
         };
-        let ino = self.os.create_file(self.pid, &lookup, mode, data)?;
+        let ino = self.os.fs.create_file(&mut self.os.context, &self.os.tasks, self.pid, &lookup, mode, data)?;
         let node = self.find_file(&entry.path, Follow::Never)?.existing_node()?;
         let EntryKind::File { size } = entry.kind else { return self.apply_attributes(node, &entry) };
         let id = self.open_data_file((ino, node), O_WRONLY, &entry.path)?;
@@ -320,7 +336,7 @@ impl SyscallContext<'_> {
         let fits = |file: &&mut DataFile| file.new_entry.is_some() && bytes.len() as u64 <= file.size - file.offset;
         let file = server.file.as_mut().filter(fits).ok_or(Errno::EPROTO)?;
         // Another process may have mapped the new file already.
-        self.wait_for_detached(self.os.scheduler.is_mapped_by_detached(file.ino))?;
+        self.wait_for_detached(self.os.tasks.is_mapped_by_detached(file.ino))?;
         let mut target = Transfer {
             file: file.id,
             kind: FileKind::File(file.ino),
@@ -339,11 +355,17 @@ impl SyscallContext<'_> {
     /// Sets the owner first, because that clears the set-ID bits.
     fn apply_attributes(&mut self, node: Node, entry: &FileEntry) -> Result<(), Errno> {
         if let Some((uid, gid)) = entry.owner {
-            self.os.chown(self.pid, node, Some(uid), Some(gid))?;
+            self.os.fs.chown(&mut self.os.context, &self.os.tasks, self.pid, node, Some(uid), Some(gid))?;
         }
         if !matches!(entry.kind, EntryKind::Symlink(_)) {
-            self.os.chmod(self.pid, node, entry.mode & MODE_BITS)?;
+            self.os.fs.chmod(&mut self.os.context, &self.os.tasks, self.pid, node, entry.mode & MODE_BITS)?;
         }
-        self.os.set_times(self.pid, node, [NewTime::Now, NewTime::At(entry.modified_ns)])
+        self.os.fs.set_times(
+            &mut self.os.context,
+            &self.os.tasks,
+            self.pid,
+            node,
+            [NewTime::Now, NewTime::At(entry.modified_ns)],
+        )
     }
 }

@@ -20,7 +20,7 @@ impl SyscallContext<'_> {
         if flags & !(IN_CLOEXEC | IN_NONBLOCK) != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let id = self.os.inotify.create()?;
+        let id = self.os.fs.create_inotify()?;
         Ok(self.open_anonymous(FileKind::Inotify(id), flags, b"anon_inode:inotify")?)
     }
 
@@ -38,18 +38,18 @@ impl SyscallContext<'_> {
             path,
             if mask & IN_DONT_FOLLOW == 0 { AtFlags::empty() } else { AtFlags::AT_SYMLINK_NOFOLLOW },
         )?;
-        if mask & IN_ONLYDIR != 0 && !self.os.is_directory(node) {
+        if mask & IN_ONLYDIR != 0 && !self.os.fs.is_directory(node) {
             return Err(Errno::ENOTDIR.into());
         }
-        let ino = self.os.ino_of(node);
-        ino.map_or(Ok(()), |ino| self.os.check_permission(self.pid, ino, R_OK))?;
+        let ino = self.os.fs.ino_of(node);
+        ino.map_or(Ok(()), |ino| self.os.fs.check_permission(&self.os.tasks, self.pid, ino, R_OK))?;
         // Files outside the tree produce no events. Inode 0 matches no file.
-        Ok(self.os.inotify.watch(id, ino.unwrap_or(0), mask)?.into())
+        Ok(self.os.fs.add_inotify_watch(id, ino.unwrap_or(0), mask)?.into())
     }
 
     pub(crate) fn sys_inotify_rm_watch(&mut self, fd: i32, wd: u32) -> SyscallResult {
         let id = self.inotify_of(fd)?;
-        self.os.remove_watch(id, wd).ok_or(Errno::EINVAL)?;
+        self.os.fs.remove_watch(&mut self.os.context, id, wd).ok_or(Errno::EINVAL)?;
         Ok(0)
     }
 }

@@ -15,7 +15,7 @@ use crate::fs::volume::volume_of;
 use crate::ids::{FileId, Ino};
 use crate::net::socket::SOCK_STREAM;
 use crate::syscall::context::{MAX_RW_COUNT, PATH_MAX, Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal::{self, SigInfo};
+use crate::task::signal::SigInfo;
 use crate::vma::PAGE;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
@@ -143,7 +143,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_lseek(&mut self, fd: i32, offset: i64, whence: u32) -> SyscallResult {
         let file = self.file(fd)?;
-        Ok(self.os.seek(file, offset, whence)?)
+        Ok(self.os.fs.seek(file, offset, whence)?)
     }
 
     /// Looks up a descriptor that must be open in `direction`, and must have an offset if one is given.
@@ -155,7 +155,7 @@ impl SyscallContext<'_> {
     ) -> Result<Transfer, Errno> {
         let offset = offset.map(u64::try_from).transpose().map_err(|_| Errno::EINVAL)?;
         let file = self.file(fd)?;
-        let description = self.os.files.get(file).ok_or(Errno::EBADF)?;
+        let description = self.os.fs.file(file).ok_or(Errno::EBADF)?;
         let kind = description.kind.clone();
         let flags = description.flags;
         if offset.is_some() && !kind.has_offset() {
@@ -212,14 +212,11 @@ impl SyscallContext<'_> {
         if transfer.offset.saturating_add(total_len(&iovecs)) > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        let len = match self.os.disks.paging.is_active() && matches!(transfer.kind, FileKind::File(_)) {
+        let len = match self.os.fs.has_paged_files() && matches!(transfer.kind, FileKind::File(_)) {
             true => self.transfer_in_windows(transfer, direction, &iovecs),
             false => self.transfer_in_slices(transfer, direction, iovecs),
         }?;
-        let counts = &mut self.os.uncharged_io;
-        let index = direction as usize;
-        counts.calls[index] += 1;
-        counts.bytes[index] = counts.bytes[index].wrapping_add(len);
+        self.os.tasks.count_io(direction as usize, len);
         Ok(len)
     }
 
@@ -228,7 +225,8 @@ impl SyscallContext<'_> {
         let mut done = core::mem::take(&mut self.task().progress.window_bytes);
         transfer.offset += if transfer.is_positional { done } else { 0 };
         loop {
-            let window_len = self.os.paging_window(self.space, &slice_iovecs(iovecs, done, u64::MAX));
+            let window_len =
+                self.os.memory.paging_window(&self.os.fs, self.space, &slice_iovecs(iovecs, done, u64::MAX));
             match self.transfer_in_slices(transfer, direction, slice_iovecs(iovecs, done, window_len)) {
                 Ok(len) if len < window_len || done + len == total_len(iovecs) => return Ok(done + len),
                 Ok(len) => done += len,
@@ -238,8 +236,8 @@ impl SyscallContext<'_> {
                     return Err(exit);
                 }
             }
-            self.os.disks.paging.end_use(self.tid);
-            self.os.enforce_paging_limit(self.backend);
+            self.os.fs.end_paging_use(self.tid);
+            self.os.fs.enforce_paging_limit(self.backend);
         }
     }
 
@@ -274,7 +272,7 @@ impl SyscallContext<'_> {
         match result {
             Ok(SLICE_BYTES) if done + SLICE_BYTES < total_len(iovecs) && !is_at_limit => {
                 self.task().progress.sliced_bytes = done + SLICE_BYTES;
-                self.os.request_measurement(self.tid, None);
+                self.os.memory.request_measurement(&mut self.os.context, &mut self.os.tasks, self.tid, None);
                 Err(SyscallExit::Block(Restart::Uninterruptible))
             }
             Ok(len) => Ok(done + len),
@@ -290,7 +288,7 @@ impl SyscallContext<'_> {
     pub(super) fn advance(&mut self, transfer: &mut Transfer, len: u64) {
         transfer.offset += len;
         if !transfer.is_positional
-            && let Some(description) = self.os.files.get_mut(transfer.file)
+            && let Some(description) = self.os.fs.file_mut(transfer.file)
         {
             description.offset = transfer.offset;
         }
@@ -359,22 +357,31 @@ impl SyscallContext<'_> {
     }
 
     fn is_message_socket(&self, kind: &FileKind) -> bool {
-        matches!(*kind, FileKind::Socket(id) if self.os.socket(id).is_ok_and(|socket| socket.kind != SOCK_STREAM))
+        matches!(*kind, FileKind::Socket(id) if self.os.network.socket(id).is_ok_and(|socket| socket.kind != SOCK_STREAM))
     }
 
     /// Reads from a file that has an offset, without moving it.
     pub(super) fn read_at(&mut self, source: &mut Transfer, offset: u64, to: &mut [u8]) -> Result<usize, SyscallExit> {
         match &mut source.kind {
             &mut FileKind::File(ino) => {
-                let read = self.os.read_file(ino, offset, to, self.backend)?;
+                let read = self.os.fs.read_file(ino, offset, to, self.backend)?;
                 if !to.is_empty() {
-                    self.os.record_read(ino, source.flags, read > 0);
+                    self.os.fs.record_read(&mut self.os.context, ino, source.flags, read > 0);
                 }
                 return Ok(read);
             }
             &mut FileKind::Memory(program) => {
-                self.wait_for_detached(self.os.space_of(program).is_some_and(|space| self.os.is_detached(space)))?;
-                return Ok(self.os.read_process_memory(program, offset, to, self.backend)?);
+                self.wait_for_detached(
+                    self.os.tasks.space_of(program).is_some_and(|space| self.os.tasks.is_detached(space)),
+                )?;
+                return Ok(self.os.memory.read_process_memory(
+                    &self.os.tasks,
+                    &self.os.fs,
+                    program,
+                    offset,
+                    to,
+                    self.backend,
+                )?);
             }
             FileKind::Synthetic(text) => {
                 if offset == 0 || text.is_empty() {
@@ -387,7 +394,7 @@ impl SyscallContext<'_> {
             }
             FileKind::Device(Device::Null) => return Ok(0),
             FileKind::Device(Device::Zero | Device::Full) => to.fill(0),
-            FileKind::Device(Device::Random) => self.os.random.fill(to),
+            FileKind::Device(Device::Random) => self.os.system.fill_random(to),
             FileKind::Device(_) => return Err(Errno::ENXIO.into()),
             _ => return Err(Errno::EINVAL.into()),
         }
@@ -408,7 +415,7 @@ impl SyscallContext<'_> {
         match data {
             Some(bytes) => Ok(bytes),
             None if !source.is_blocking() || self.task().progress.timed_out => Err(Errno::EAGAIN.into()),
-            None if matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.is_read_shut) => Ok(Vec::new()),
+            None if matches!(key, WaitKey::Socket(id) if self.os.network.socket(id)?.is_read_shut) => Ok(Vec::new()),
             None => {
                 self.enqueue_reader(key);
                 Err(SyscallExit::Block(self.set_socket_deadline(key, Direction::Read)))
@@ -446,9 +453,18 @@ impl SyscallContext<'_> {
                 context.gather(&slice_iovecs(&iovecs, done, max))
             }),
             FileKind::Memory(program) => {
-                self.wait_for_detached(self.os.space_of(program).is_some_and(|space| self.os.is_detached(space)))?;
+                self.wait_for_detached(
+                    self.os.tasks.space_of(program).is_some_and(|space| self.os.tasks.is_detached(space)),
+                )?;
                 let bytes = self.gather(&slice_iovecs(&iovecs, 0, MAX_STREAM_TRANSFER))?;
-                let written = self.os.write_process_memory(program, target.offset, &bytes, self.backend)?;
+                let written = self.os.memory.write_process_memory(
+                    &self.os.tasks,
+                    &self.os.fs,
+                    program,
+                    target.offset,
+                    &bytes,
+                    self.backend,
+                )?;
                 self.advance(target, written);
                 Ok(written)
             }
@@ -466,7 +482,7 @@ impl SyscallContext<'_> {
     fn fail_write_from_bad_buffer(&mut self, target: &Transfer, len: u64) -> Errno {
         let errno = match target.kind {
             FileKind::PipeWriter(_) if self.os.poll_file(target.file).0.0 & Readiness::ERR.0 != 0 => Errno::EPIPE,
-            FileKind::Socket(id) => self.os.take_send_error(id).unwrap_or(Errno::EFAULT),
+            FileKind::Socket(id) => self.os.network.take_send_error(&mut self.os.context, id).unwrap_or(Errno::EFAULT),
             FileKind::EventFd(_) if len != size_of::<u64>() as u64 => Errno::EINVAL,
             _ => Errno::EFAULT,
         };
@@ -483,7 +499,11 @@ impl SyscallContext<'_> {
     /// Signals the calling thread about its own syscall. Linux names the process itself as the sender.
     pub(crate) fn raise(&mut self, signal: u32) {
         let sender = (self.pid, self.credentials().uid().real);
-        signal::send_to_task(self.os, self.tid, SigInfo::from_process(signal, SI_USER as i32, sender, 0));
+        self.os.tasks.send_to_task(
+            &mut self.os.context,
+            self.tid,
+            SigInfo::from_process(signal, SI_USER as i32, sender, 0),
+        );
     }
 
     /// Writes up to `len` bytes to a regular file, and advances the offset. `chunk(done, max)` supplies the data.
@@ -499,26 +519,26 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         self.wait_to_write(ino)?;
         if target.flags & O_APPEND != 0 {
-            target.offset = self.os.contents(ino)?.size();
+            target.offset = self.os.fs.contents(ino)?.size();
         }
         let mut len =
             len.min(self.check_file_size_limit(target.offset)?).min(MAX_FILE_SIZE.saturating_sub(target.offset).max(1));
         // Parts end at a page, since a write to part of a page on a volume must read it first.
-        let max_len = self.os.disks.max_write_bytes() - target.offset % PAGE;
-        if let Some(mut file) = self.os.volume_file(ino, self.backend) {
+        let max_len = self.os.fs.max_write_bytes() - target.offset % PAGE;
+        if let Some(mut file) = self.os.fs.volume_file(ino, self.backend) {
             len = len.min(max_len);
             file.prepare_write(target.offset..target.offset + len)?;
         }
         let mut done = 0;
         while done < len {
             let bytes = chunk(self, done, (len - done).min(COPY_BUFFER_BYTES - (target.offset + done) % PAGE))?;
-            match self.os.write_file(ino, target.offset + done, &bytes, self.backend) {
+            match self.os.fs.write_file(&mut self.os.context, ino, target.offset + done, &bytes, self.backend) {
                 Ok(written) => done += written as u64,
                 Err(errno) if done == 0 => return Err(errno.into()),
                 Err(_) => break,
             }
         }
-        self.os.record_write(self.pid, ino)?;
+        self.os.fs.record_write(&self.os.context, &self.os.tasks, self.pid, ino)?;
         self.advance(target, done);
         Ok(done)
     }
@@ -541,7 +561,8 @@ impl SyscallContext<'_> {
             _ => (total_len(iovecs), MAX_STREAM_TRANSFER),
         };
         loop {
-            let max = if let FileKind::Socket(id) = target.kind { self.os.send_size_limit(id, max) } else { max };
+            let max =
+                if let FileKind::Socket(id) = target.kind { self.os.network.send_size_limit(id, max) } else { max };
             let bytes = self.gather(&slice_iovecs(iovecs, done, max))?;
             let (accepted, key) = self.os.write_stream(&target.kind, target.flags, &bytes).ok_or(Errno::EINVAL)?;
             // A file that took everything, such as the console, may never signal free space. Nor may a socket whose
@@ -588,7 +609,7 @@ impl SyscallContext<'_> {
         if done >= len {
             return Ok(done);
         }
-        self.os.files.signal_owners.await_space(key);
+        self.os.fs.await_space(key);
         if !blocking || self.task().progress.timed_out || done > 0 && self.has_signal() {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }

@@ -49,24 +49,24 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let file = self.file(fd)?;
-        let target = self.os.lock_target(file)?;
+        let target = self.os.fs.lock_target(&self.os.context, &self.os.tasks, file)?;
         let owner = LockOwner::Flock(file);
         let requested = Lock { owner, is_write: kind == LOCK_EX, range: 0..END_OF_FILE };
         // A conversion gives up the old lock first, so two holders that both convert do not wait for each other.
-        self.os.unlock(target, owner);
+        self.os.fs.unlock(&mut self.os.context, &self.os.tasks, target, owner);
         if kind != LOCK_UN {
             self.wait_for_conflicts(target, &requested, operation & LOCK_NB == 0)?;
-            self.os.set_lock(target, &requested, true)?;
+            self.os.fs.set_lock(&mut self.os.context, &self.os.tasks, target, &requested, true)?;
         }
         Ok(0)
     }
 
     fn wait_for_conflicts(&mut self, target: LockTarget, requested: &Lock, may_block: bool) -> Result<(), SyscallExit> {
-        let Some(holder) = self.os.locks.conflict(target, requested).map(|lock| lock.owner) else { return Ok(()) };
+        let Some(holder) = self.os.fs.conflicting_lock(target, requested).map(|lock| lock.owner) else { return Ok(()) };
         if !may_block {
             return Err(Errno::EAGAIN.into());
         }
-        let key = self.os.begin_lock_wait(self.tid, target, requested, holder)?;
+        let key = self.os.fs.begin_lock_wait(&self.os.context, &self.os.tasks, self.tid, target, requested, holder)?;
         self.enqueue_waiter_as(key, if requested.is_write { WaitMode::Consumer } else { WaitMode::Shared });
         Err(SyscallExit::Block(Restart::IfRequested))
     }
@@ -74,8 +74,8 @@ impl SyscallContext<'_> {
     /// Waits until no lease conflicts with opening a file with `flags`.
     pub(super) fn wait_for_leases(&mut self, ino: Ino, flags: u32) -> Result<(), SyscallExit> {
         let writes = flags & (O_ACCMODE | O_TRUNC) != 0;
-        self.wait_for_detached(writes && self.os.scheduler.is_mapped_by_detached(ino))?;
-        let Some(deadline) = self.os.break_leases(ino, writes) else { return Ok(()) };
+        self.wait_for_detached(writes && self.os.tasks.is_mapped_by_detached(ino))?;
+        let Some(deadline) = self.os.fs.break_leases(&mut self.os.context, ino, writes) else { return Ok(()) };
         if flags & O_NONBLOCK != 0 {
             return Err(Errno::EAGAIN.into());
         }
@@ -88,8 +88,8 @@ impl SyscallContext<'_> {
     fn lock_range(&self, file: FileId, request: Flock) -> Result<Range<u64>, Errno> {
         let base = match u32::from(request.whence) {
             SEEK_SET => 0,
-            SEEK_CUR => self.os.files.get(file).ok_or(Errno::EBADF)?.offset,
-            SEEK_END => self.os.stat(Node::Open(file))?.size,
+            SEEK_CUR => self.os.fs.file(file).ok_or(Errno::EBADF)?.offset,
+            SEEK_END => self.os.fs.stat(&self.os.context, &self.os.tasks, Node::Open(file))?.size,
             _ => return Err(Errno::EINVAL),
         };
         let start = (base as i64).checked_add(request.start).ok_or(Errno::EOVERFLOW)?;
@@ -121,9 +121,9 @@ impl SyscallContext<'_> {
             _ if kind > F_UNLCK || is_ofd && request.pid != 0 => return Err(Errno::EINVAL.into()),
             _ => {}
         }
-        let target = self.os.lock_target(file)?;
+        let target = self.os.fs.lock_target(&self.os.context, &self.os.tasks, file)?;
         if is_query {
-            self.write_value(addr, &request.describe(self.pid, self.os.locks.conflict(target, &requested)))?;
+            self.write_value(addr, &request.describe(self.pid, self.os.fs.conflicting_lock(target, &requested)))?;
             return Ok(0);
         }
         if kind != F_UNLCK {
@@ -134,7 +134,7 @@ impl SyscallContext<'_> {
         if !is_ofd && self.installed_file(fd) != Ok(file) {
             return Err(Errno::EBADF.into());
         }
-        self.os.set_lock(target, &requested, kind != F_UNLCK)?;
+        self.os.fs.set_lock(&mut self.os.context, &self.os.tasks, target, &requested, kind != F_UNLCK)?;
         Ok(0)
     }
 }

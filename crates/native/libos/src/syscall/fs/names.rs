@@ -17,7 +17,7 @@ use linux_raw_sys::general::{
 impl SyscallContext<'_> {
     fn create_at(&mut self, fd: i32, path: u64, mode: u32, data: InodeData) -> SyscallResult {
         let lookup = self.lookup_entry(fd, path)?;
-        self.os.create_file(self.pid, &lookup, mode, data)?;
+        self.os.fs.create_file(&mut self.os.context, &self.os.tasks, self.pid, &lookup, mode, data)?;
         Ok(0)
     }
 
@@ -69,7 +69,12 @@ impl SyscallContext<'_> {
         }
         let if_no_link = if self.read_value::<u8>(path)? == 0 { Errno::ENOENT } else { Errno::EINVAL };
         let node = self.lookup_at(fd, path, AtFlags::all())?;
-        let mut target = self.os.underlying_node(node).and_then(|node| self.os.link_target(node)).ok_or(if_no_link)?;
+        let mut target = self
+            .os
+            .fs
+            .underlying_node(node)
+            .and_then(|node| self.os.fs.link_target(&self.os.tasks, node))
+            .ok_or(if_no_link)?;
         target.truncate(len as usize);
         self.write(addr, &target)?;
         Ok(target.len() as u64)
@@ -87,7 +92,7 @@ impl SyscallContext<'_> {
         at_flags.set(AtFlags::AT_SYMLINK_NOFOLLOW, flags & AT_SYMLINK_FOLLOW == 0);
         let source = self.lookup_at(old_fd, old, at_flags)?;
         let target = self.lookup_entry(new_fd, new)?;
-        self.os.link(self.pid, source, &target)?;
+        self.os.fs.link(&mut self.os.context, &self.os.tasks, self.pid, source, &target)?;
         Ok(0)
     }
 
@@ -104,8 +109,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let lookup = self.lookup_entry(fd, path)?;
-        self.os.remove(self.pid, &lookup, flags == AT_REMOVEDIR)?;
-        self.os.reap_orphans(self.backend);
+        self.os.fs.remove(&mut self.os.context, &self.os.tasks, self.pid, &lookup, flags == AT_REMOVEDIR)?;
+        self.os.fs.reap_orphans(&mut self.os.context, self.backend);
         Ok(0)
     }
 
@@ -124,8 +129,8 @@ impl SyscallContext<'_> {
         let flags = RenameFlags::from_bits(flags).filter(|flags| !flags.is_all()).ok_or(Errno::EINVAL)?;
         let source = self.lookup_entry(old_fd, old)?;
         let target = self.lookup_entry(new_fd, new)?;
-        self.os.rename(self.pid, &source, &target, flags)?;
-        self.os.reap_orphans(self.backend);
+        self.os.fs.rename(&mut self.os.context, &self.os.tasks, self.pid, &source, &target, flags)?;
+        self.os.fs.reap_orphans(&mut self.os.context, self.backend);
         Ok(0)
     }
 }

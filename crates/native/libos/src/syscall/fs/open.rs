@@ -12,6 +12,7 @@ use crate::fs::vfs::{Device, InodeData, S_IFLNK, S_IFMT};
 use crate::ids::{FileId, Ino};
 use crate::node::{Node, ProcNode, ProcessFile};
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::tty::console::console_owner;
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -102,12 +103,20 @@ impl SyscallContext<'_> {
             if flags & O_PATH == 0 { O_LARGEFILE } else { 0 } | if flags & __O_SYNC == 0 { 0 } else { O_DSYNC };
         let status_flags = flags & !CREATION_FLAGS | implied;
         if is_tmpfile {
-            let file =
-                self.os.open_tmpfile(self.pid, lookup.existing_node()?, status_flags, mode, flags & O_EXCL == 0)?;
+            let file = self.os.fs.open_tmpfile(
+                &mut self.os.context,
+                &self.os.tasks,
+                self.pid,
+                lookup.existing_node()?,
+                status_flags,
+                mode,
+                flags & O_EXCL == 0,
+            )?;
             return Ok(self.install_fd(file, flags & O_CLOEXEC != 0, 0)?);
         }
-        let (node, is_new) = self.os.find_or_create(self.pid, &lookup, flags, mode)?;
-        let name = if let Node::Open(_) = node { self.os.path_of(node) } else { self.os.lookup_path(&lookup) };
+        let (node, is_new) =
+            self.os.fs.find_or_create(&mut self.os.context, &self.os.tasks, self.pid, &lookup, flags, mode)?;
+        let name = if let Node::Open(_) = node { self.os.fs.path_of(node) } else { self.os.fs.lookup_path(&lookup) };
         let kind = self.open_kind(node, flags)?;
         if let (&FileKind::File(ino), false) = (&kind, is_new) {
             self.wait_for_leases(ino, flags)?;
@@ -118,7 +127,15 @@ impl SyscallContext<'_> {
         // The new file may outlive the descriptor behind `/proc/self/fd/N`, so it refers to the node itself.
         let file = self
             .os
-            .open_file(kind.clone(), status_flags, self.os.underlying_node(node), name)
+            .fs
+            .open_file(
+                &mut self.os.context,
+                &self.os.tasks,
+                kind.clone(),
+                status_flags,
+                self.os.fs.underlying_node(node),
+                name,
+            )
             .inspect_err(|_| self.os.release_object_of(&kind))?;
         self.wait_for_fifo_peer(file, flags)
     }
@@ -126,28 +143,32 @@ impl SyscallContext<'_> {
     fn open_kind(&mut self, node: Node, flags: u32) -> Result<FileKind, Errno> {
         // `/dev/stderr` stays the standard error.
         if let Node::Open(file) = node
-            && let Some(&FileKind::Terminal(end)) = self.os.files.get(file).map(|file| &file.kind)
-            && self.os.console_owner(end).is_some()
+            && let Some(&FileKind::Terminal(end)) = self.os.fs.file(file).map(|file| &file.kind)
+            && console_owner(&self.os.context, end).is_some()
             && flags & O_PATH == 0
         {
             return Ok(FileKind::Terminal(end));
         }
-        match self.os.underlying_node(node).unwrap_or(node) {
-            node if self.os.is_directory(node) => Ok(FileKind::Directory(node)),
+        match self.os.fs.underlying_node(node).unwrap_or(node) {
+            node if self.os.fs.is_directory(node) => Ok(FileKind::Directory(node)),
             _ if flags & O_PATH != 0 => Ok(FileKind::Path),
-            node @ Node::Proc(_) if self.os.stat(node)?.mode & S_IFMT == S_IFLNK => Err(Errno::ELOOP),
+            node @ Node::Proc(_)
+                if self.os.fs.stat(&self.os.context, &self.os.tasks, node)?.mode & S_IFMT == S_IFLNK =>
+            {
+                Err(Errno::ELOOP)
+            }
             Node::Proc(ProcNode::ProcessFile(subject, ProcessFile::Memory)) => {
-                self.os.open_process_memory(subject.pid).map(FileKind::Memory)
+                self.os.tasks.open_process_memory(subject.pid).map(FileKind::Memory)
             }
             Node::Proc(_) => Ok(FileKind::Synthetic(Vec::new())),
-            Node::Open(file) => match self.os.files.get(file).ok_or(Errno::ENOENT)?.kind.clone() {
+            Node::Open(file) => match self.os.fs.file(file).ok_or(Errno::ENOENT)?.kind.clone() {
                 kind @ FileKind::Device(_) => Ok(kind),
-                kind => self.os.open_pipe(kind.pipe().ok_or(Errno::ENXIO)?, flags),
+                kind => self.os.fs.open_pipe(&mut self.os.context, kind.pipe().ok_or(Errno::ENXIO)?, flags),
             },
-            Node::File(ino, _) => match self.os.vfs.get(ino)?.data {
+            Node::File(ino, _) => match self.os.fs.vfs().get(ino)?.data {
                 InodeData::File(_) => Ok(FileKind::File(ino)),
                 InodeData::Synthetic(_) => Ok(FileKind::Synthetic(Vec::new())),
-                InodeData::Pipe(pipe) => self.os.open_fifo(ino, pipe, flags),
+                InodeData::Pipe(pipe) => self.os.fs.open_fifo(&mut self.os.context, &self.os.tasks, ino, pipe, flags),
                 InodeData::Device(device) => self.open_device(device, flags),
                 InodeData::Symlink(_) => Err(Errno::ELOOP),
                 InodeData::Socket | InodeData::Directory(_) => Err(Errno::ENXIO),
@@ -159,8 +180,8 @@ impl SyscallContext<'_> {
     /// briefly.
     fn wait_for_fifo_peer(&mut self, file: FileId, flags: u32) -> SyscallResult {
         if let Some(kind @ &(FileKind::PipeReader(id) | FileKind::PipeWriter(id))) =
-            self.os.files.get(file).map(|file| &file.kind)
-            && let Some(pipe) = self.os.pipes.get(id).filter(|pipe| pipe.ino.is_some() && flags & O_NONBLOCK == 0)
+            self.os.fs.file(file).map(|file| &file.kind)
+            && let Some(pipe) = self.os.fs.pipe(id).filter(|pipe| pipe.ino.is_some() && flags & O_NONBLOCK == 0)
         {
             let (peers, peer_open_count) = match kind {
                 FileKind::PipeReader(_) => (pipe.writers, pipe.open_counts[1]),
@@ -183,7 +204,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let name = self.read_string(name, MAX_MEMFD_NAME)?.ok_or(Errno::EINVAL)?;
-        let file = self.os.open_memfd(&name, flags & MFD_ALLOW_SEALING != 0)?;
+        let file =
+            self.os.fs.open_memfd(&mut self.os.context, &self.os.tasks, &name, flags & MFD_ALLOW_SEALING != 0)?;
         Ok(self.install_fd(file, flags & MFD_CLOEXEC != 0, 0)?)
     }
 

@@ -19,7 +19,7 @@ impl SyscallContext<'_> {
             return Ok(self.process().cwd);
         }
         let file = self.file_or_path(fd)?;
-        self.os.underlying_node(Node::Open(file)).ok_or(Errno::ENOTDIR)
+        self.os.fs.underlying_node(Node::Open(file)).ok_or(Errno::ENOTDIR)
     }
 
     /// Resolves the path at guest address `path`, relative to `fd`.
@@ -36,7 +36,7 @@ impl SyscallContext<'_> {
             Some(b'/') if !resolve.contains(Resolve::RESOLVE_IN_ROOT) => self.process().root,
             Some(_) => self.base_directory(fd)?,
         };
-        self.os.walk_with(self.pid, start, &path, follow, resolve)
+        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, start, &path, follow, resolve)
     }
 
     /// Resolves a path to the directory entry that a syscall creates, renames or removes.
@@ -53,6 +53,6 @@ impl SyscallContext<'_> {
             if flags.contains(AtFlags::AT_SYMLINK_NOFOLLOW) { Follow::IfTrailingSlash } else { Follow::Always };
         let lookup = self.resolve(fd, path, follow, Resolve::empty())?;
         let node = lookup.existing_node()?;
-        if lookup.must_be_directory && !self.os.is_directory(node) { Err(Errno::ENOTDIR) } else { Ok(node) }
+        if lookup.must_be_directory && !self.os.fs.is_directory(node) { Err(Errno::ENOTDIR) } else { Ok(node) }
     }
 }

@@ -18,7 +18,7 @@ impl SyscallContext<'_> {
         if flags & !(O_CLOEXEC | O_NONBLOCK | O_DIRECT) != 0 {
             return Err(Errno::EINVAL.into());
         }
-        let id = self.os.new_pipe()?;
+        let id = self.os.fs.new_pipe(&self.os.tasks)?;
         let reader = self.open_pipe_end(id, flags & !O_DIRECT | O_RDONLY)?;
         let result = self.open_pipe_end(id, flags | O_WRONLY).and_then(|writer| {
             self.write_value(addr, &[reader, writer]).inspect_err(|_| {
@@ -32,7 +32,7 @@ impl SyscallContext<'_> {
     }
 
     fn open_pipe_end(&mut self, id: PipeId, flags: u32) -> Result<i32, Errno> {
-        let kind = self.os.open_pipe(id, flags)?;
+        let kind = self.os.fs.open_pipe(&mut self.os.context, id, flags)?;
         Ok(self.open_anonymous(kind, flags, format!("pipe:[{}]", id.index() + 1).as_bytes())? as i32)
     }
 }

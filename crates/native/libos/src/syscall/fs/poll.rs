@@ -65,7 +65,7 @@ impl SyscallContext<'_> {
     }
 
     fn deadline_after_ns(&self, ns: u64) -> VirtTime {
-        VirtTime(self.os.now.0.saturating_add(ns))
+        VirtTime(self.os.context.now.0.saturating_add(ns))
     }
 
     /// A negative timeout means no deadline.
@@ -91,7 +91,7 @@ impl SyscallContext<'_> {
             && !self.process().personality.has_sticky_timeouts()
         {
             // As on Linux, a read-only timeout is not an error.
-            let _ = self.write_value(addr, &encode(deadline.0.saturating_sub(self.os.now.0)));
+            let _ = self.write_value(addr, &encode(deadline.0.saturating_sub(self.os.context.now.0)));
         }
         result
     }
@@ -121,7 +121,7 @@ impl SyscallContext<'_> {
         mode: WaitMode,
         deadline: Option<VirtTime>,
     ) -> SyscallResult {
-        if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
+        if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.context.now) {
             return Ok(0);
         }
         for &key in keys.iter() {

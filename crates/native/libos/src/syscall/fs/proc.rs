@@ -4,7 +4,8 @@ use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::vfs::InodeData;
 use crate::ids::FileId;
-use crate::node::{Node, ProcNode, ProcessFile, SystemFile};
+use crate::node::{Node, ProcNode, ProcessFile};
+use crate::procfs::SystemFile;
 use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::task::clock::Usage;
 use alloc::vec::Vec;
@@ -12,13 +13,13 @@ use alloc::vec::Vec;
 impl SyscallContext<'_> {
     /// Generates the current text of an open file, and stores it there for later reads. May block.
     pub(crate) fn regenerate_file(&mut self, file: FileId) -> Result<Vec<u8>, SyscallExit> {
-        self.os.charge(Usage::default());
-        let text = match self.os.files.get(file).and_then(|file| file.node) {
+        self.os.tasks.charge(&self.os.context, Usage::default());
+        let text = match self.os.fs.file(file).and_then(|file| file.node) {
             Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
-                let process = self.os.processes.get(&subject.pid).filter(|process| process.exit_status.is_none());
+                let process = self.os.tasks.process(subject.pid).filter(|process| process.exit_status.is_none());
                 let space = process.map(|process| process.space);
                 let reads_memory = matches!(item, ProcessFile::CommandLine | ProcessFile::Environment);
-                self.wait_for_detached(reads_memory && space.is_some_and(|space| self.os.is_detached(space)))?;
+                self.wait_for_detached(reads_memory && space.is_some_and(|space| self.os.tasks.is_detached(space)))?;
                 if let Some(space) = space
                     && item.needs_measurement()
                 {
@@ -27,10 +28,10 @@ impl SyscallContext<'_> {
                 self.os.render_process_file(subject, item, self.backend)?
             }
             Some(Node::File(ino, _)) => {
-                let InodeData::Synthetic(synthetic) = &self.os.vfs.get(ino)?.data else {
+                let InodeData::Synthetic(path) = &self.os.fs.vfs().get(ino)?.data else {
                     return Err(Errno::EIO.into());
                 };
-                let system_file = synthetic.content;
+                let system_file = self.os.system.file(path);
                 if matches!(system_file, SystemFile::Measured(_)) {
                     self.measure_memory(None)?;
                 }
@@ -38,13 +39,13 @@ impl SyscallContext<'_> {
             }
             _ => return Err(Errno::EIO.into()),
         };
-        self.os.files.get_mut(file).ok_or(Errno::EBADF)?.kind = FileKind::Synthetic(text.clone());
+        self.os.fs.file_mut(file).ok_or(Errno::EBADF)?.kind = FileKind::Synthetic(text.clone());
         Ok(text)
     }
 
     /// Applies a write to a generated file.
     pub(crate) fn write_generated_file(&mut self, file: FileId, bytes: &[u8]) -> Result<(), Errno> {
-        match self.os.files.get(file).and_then(|file| file.node) {
+        match self.os.fs.file(file).and_then(|file| file.node) {
             Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
                 self.os.write_process_file(self.pid, subject, item, bytes)
             }

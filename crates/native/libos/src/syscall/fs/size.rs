@@ -19,11 +19,12 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_truncate(&mut self, path: u64, size: i64) -> SyscallResult {
         let size = u64::try_from(size).map_err(|_| Errno::EINVAL)?;
         let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
-        let ino = self.os.ino_of(node).ok_or(if self.os.is_directory(node) { Errno::EISDIR } else { Errno::EINVAL })?;
-        self.os.contents(ino)?;
-        self.os.check_writable(node)?;
-        self.os.check_permission(self.pid, ino, W_OK)?;
-        self.os.check_not_executing(ino)?;
+        let ino =
+            self.os.fs.ino_of(node).ok_or(if self.os.fs.is_directory(node) { Errno::EISDIR } else { Errno::EINVAL })?;
+        self.os.fs.contents(ino)?;
+        self.os.fs.check_writable(node)?;
+        self.os.fs.check_permission(&self.os.tasks, self.pid, ino, W_OK)?;
+        self.os.fs.check_not_executing(&self.os.tasks, ino)?;
         self.wait_for_leases(ino, O_TRUNC)?;
         self.resize(ino, size)
     }
@@ -38,15 +39,15 @@ impl SyscallContext<'_> {
     }
 
     pub(super) fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
-        if size > self.os.contents(ino)?.size() {
+        if size > self.os.fs.contents(ino)?.size() {
             self.check_file_size_limit(size - 1)?;
         }
         // A cut within a page makes it dirty.
         if !size.is_multiple_of(PAGE) {
             self.wait_to_write(ino)?;
         }
-        self.os.resize_file(ino, size, self.backend)?;
-        self.os.record_write(self.pid, ino)?;
+        self.os.fs.resize_file(&mut self.os.context, ino, size, self.backend)?;
+        self.os.fs.record_write(&self.os.context, &self.os.tasks, self.pid, ino)?;
         Ok(0)
     }
 
@@ -69,25 +70,26 @@ impl SyscallContext<'_> {
             return Err(Errno::EFBIG.into());
         }
         if operation != FALLOC_FL_PUNCH_HOLE
-            && end > self.os.contents(ino)?.size()
-            && self.os.seals(ino) & F_SEAL_GROW != 0
+            && end > self.os.fs.contents(ino)?.size()
+            && self.os.fs.seals(ino) & F_SEAL_GROW != 0
         {
             return Err(Errno::EPERM.into());
         }
         self.wait_to_write(ino)?;
         let pages = offset as u64 / PAGE..end.div_ceil(PAGE);
-        let allocated = self.os.contents(ino)?.data_pages(pages.start * PAGE..end);
-        if operation != FALLOC_FL_PUNCH_HOLE && pages.end - pages.start - allocated > self.os.vfs.obtainable_pages(ino)
+        let allocated = self.os.fs.contents(ino)?.data_pages(pages.start * PAGE..end);
+        if operation != FALLOC_FL_PUNCH_HOLE
+            && pages.end - pages.start - allocated > self.os.fs.vfs().obtainable_pages(ino)
         {
             return Err(Errno::ENOSPC.into());
         }
-        if !keeps_size && end > self.os.contents(ino)?.size() {
+        if !keeps_size && end > self.os.fs.contents(ino)?.size() {
             self.resize(ino, end)?;
         }
         if operation != 0 {
-            self.os.punch_hole(ino, offset as u64..end, self.backend)?;
+            self.os.fs.punch_hole(&mut self.os.context, ino, offset as u64..end, self.backend)?;
         }
-        self.os.record_write(self.pid, ino)?;
+        self.os.fs.record_write(&self.os.context, &self.os.tasks, self.pid, ino)?;
         Ok(0)
     }
 
@@ -101,7 +103,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         if let (&FileKind::File(ino), Ok(start)) = (kind, u64::try_from(offset))
-            && let Some(mut file) = self.os.volume_file(ino, self.backend)
+            && let Some(mut file) = self.os.fs.volume_file(ino, self.backend)
         {
             let range = start..if len == 0 { u64::MAX } else { start + len as u64 };
             match advice {

@@ -94,7 +94,7 @@ impl SyscallContext<'_> {
         }
         self.load_offset(&mut source, source_offset_addr)?;
         self.load_offset(&mut target, target_offset_addr)?;
-        let available = self.os.contents(source_ino)?.size().saturating_sub(source.offset);
+        let available = self.os.fs.contents(source_ino)?.size().saturating_sub(source.offset);
         let count = count.min(self.task().progress.done + available);
         if source_ino == target_ino && source.offset.abs_diff(target.offset) < count {
             return Err(Errno::EINVAL.into());
@@ -176,7 +176,7 @@ impl SyscallContext<'_> {
             return self.transfer(&mut pipe, direction, iovecs);
         }
         let iovecs = self.accessible_prefix(iovecs, false)?;
-        let bytes = self.gather(&slice_iovecs(&iovecs, 0, self.os.pipe_capacity(id) as u64))?;
+        let bytes = self.gather(&slice_iovecs(&iovecs, 0, self.os.fs.pipe_capacity(id) as u64))?;
         self.write_some(&mut pipe, &bytes, 0)
     }
 
@@ -199,7 +199,7 @@ impl SyscallContext<'_> {
     /// Fails or blocks as a write would, if a pipe is full or has no reader.
     fn wait_for_pipe_space(&mut self, target: &Transfer) -> Result<(), SyscallExit> {
         let Some(id) = target.kind.pipe() else { return Ok(()) };
-        let accepted = match self.os.pipe_ready(id, false, true) {
+        let accepted = match self.os.fs.pipe_ready(id, false, true) {
             Readiness::OUT => return Ok(()),
             Readiness(0) => Ok(0),
             _ => Err(Errno::EPIPE),
@@ -250,10 +250,12 @@ impl SyscallContext<'_> {
     /// Copies data from a pipe or stream socket without consuming it.
     fn copy_from_stream(&mut self, source: &Transfer, target: &mut Transfer, count: u64) -> SyscallResult {
         let bytes: Vec<u8> = match source.kind {
-            FileKind::PipeReader(id) | FileKind::PipeReadWrite(id) => self.os.peek_pipe(id, count as usize),
-            FileKind::Socket(id) if self.os.socket(id)?.kind == SOCK_STREAM => {
-                self.os.receive_bytes(id, count.min(COPY_BUFFER_BYTES) as usize, true)?.unwrap_or_default()
-            }
+            FileKind::PipeReader(id) | FileKind::PipeReadWrite(id) => self.os.fs.peek_pipe(id, count as usize),
+            FileKind::Socket(id) if self.os.network.socket(id)?.kind == SOCK_STREAM => self
+                .os
+                .network
+                .receive_bytes(&mut self.os.context, id, count.min(COPY_BUFFER_BYTES) as usize, true)?
+                .unwrap_or_default(),
             _ => return Err(Errno::EINVAL.into()),
         };
         // With no data, a normal read blocks, or returns end of file or the right error.

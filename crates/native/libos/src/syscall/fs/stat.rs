@@ -58,13 +58,16 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_fstat(&mut self, fd: i32, addr: u64) -> SyscallResult {
         let file = self.file_or_path(fd)?;
-        self.write_value(addr, &KernelStat::from(self.os.stat(Node::Open(file))?))?;
+        self.write_value(
+            addr,
+            &KernelStat::from(self.os.fs.stat(&self.os.context, &self.os.tasks, Node::Open(file))?),
+        )?;
         Ok(0)
     }
 
     pub(crate) fn sys_newfstatat(&mut self, fd: i32, path: u64, addr: u64, flags: u32) -> SyscallResult {
         let node = self.lookup_at(fd, path, AtFlags::parse(flags & !IGNORED_FLAGS)?)?;
-        self.write_value(addr, &KernelStat::from(self.os.stat(node)?))?;
+        self.write_value(addr, &KernelStat::from(self.os.fs.stat(&self.os.context, &self.os.tasks, node)?))?;
         Ok(0)
     }
 
@@ -73,27 +76,31 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let node = self.lookup_at(fd, path, AtFlags::parse(flags & !IGNORED_FLAGS)?)?;
-        let file_system = self.os.file_system(node);
-        let ino = if file_system.is_stored() { self.os.ino_of(node) } else { None };
-        let birth_ns = ino.and_then(|ino| self.os.vfs.get(ino).ok()?.birth_ns).map(i64::from);
-        self.write_value(addr, &Statx::new(self.os.stat(node)?, birth_ns, file_system.mount_id()))?;
+        let file_system = self.os.fs.file_system(&self.os.context, &self.os.tasks, node);
+        let ino = if file_system.is_stored() { self.os.fs.ino_of(node) } else { None };
+        let birth_ns = ino.and_then(|ino| self.os.fs.vfs().get(ino).ok()?.birth_ns).map(i64::from);
+        self.write_value(
+            addr,
+            &Statx::new(self.os.fs.stat(&self.os.context, &self.os.tasks, node)?, birth_ns, file_system.mount_id()),
+        )?;
         Ok(0)
     }
 
     pub(crate) fn sys_statfs(&mut self, path: u64, addr: u64) -> SyscallResult {
         let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
-        self.write_value(addr, &self.os.statfs(node))?;
+        self.write_value(addr, &self.os.fs.statfs(&self.os.context, &self.os.tasks, node))?;
         Ok(0)
     }
 
     pub(crate) fn sys_fstatfs(&mut self, fd: i32, addr: u64) -> SyscallResult {
         let file = self.file_or_path(fd)?;
-        self.write_value(addr, &self.os.statfs(Node::Open(file)))?;
+        self.write_value(addr, &self.os.fs.statfs(&self.os.context, &self.os.tasks, Node::Open(file)))?;
         Ok(0)
     }
 
     pub(crate) fn sys_ustat(&mut self, device: u32, addr: u64) -> SyscallResult {
-        let usage = self.os.statfs_of_device(device.into()).ok_or(Errno::EINVAL)?;
+        let usage =
+            self.os.fs.statfs_of_device(&self.os.context, &self.os.tasks, device.into()).ok_or(Errno::EINVAL)?;
         let free = FreeSpace { blocks: usage.free_blocks as u32, files: usage.free_files, ..FreeSpace::default() };
         self.write_value(addr, &free)?;
         Ok(0)
@@ -134,7 +141,7 @@ impl SyscallContext<'_> {
         }
         let no_follow = if flags & AT_SYMLINK_FOLLOW == 0 { AT_SYMLINK_NOFOLLOW } else { 0 };
         let node = self.lookup_at(fd, path, AtFlags::from_bits_truncate(flags | no_follow))?;
-        let file_system = self.os.file_system(node);
+        let file_system = self.os.fs.file_system(&self.os.context, &self.os.tasks, node);
         if is_connectable || !file_system.is_stored() && flags & AT_HANDLE_FID == 0 {
             return Err(Errno::EOPNOTSUPP.into());
         }
@@ -142,7 +149,8 @@ impl SyscallContext<'_> {
         if capacity > MAX_HANDLE_SZ {
             return Err(Errno::EINVAL.into());
         }
-        let handle = [self.os.stat(node)?.ino.as_bytes(), 0u32.as_bytes()].concat();
+        let handle =
+            [self.os.fs.stat(&self.os.context, &self.os.tasks, node)?.ino.as_bytes(), 0u32.as_bytes()].concat();
         let len = handle.len() as u32;
         self.write_value(mount_addr, &file_system.mount_id())?;
         if capacity < len {
@@ -158,17 +166,20 @@ impl SyscallContext<'_> {
         let node = Node::Open(self.file(fd)?);
         let open_flags = self.file_description(fd)?.flags;
         let [offset, len] = self.read_value::<[u64; 2]>(range)?;
-        let ino = self.os.ino_of(node);
-        if !is_writable(open_flags) && ino.is_some_and(|ino| self.os.check_permission(self.pid, ino, W_OK).is_err()) {
-            Permissions::from(self.os.stat(node)?).require_owner(&self.credentials())?;
+        let ino = self.os.fs.ino_of(node);
+        if !is_writable(open_flags)
+            && ino.is_some_and(|ino| self.os.fs.check_permission(&self.os.tasks, self.pid, ino, W_OK).is_err())
+        {
+            Permissions::from(self.os.fs.stat(&self.os.context, &self.os.tasks, node)?)
+                .require_owner(&self.credentials())?;
         }
         if flags != 0 {
             return Err(Errno::EINVAL.into());
         }
         let range = offset / PAGE * PAGE..if len == 0 { u64::MAX } else { offset.saturating_add(len) };
-        let cached = match ino.and_then(|ino| self.os.volume_file(ino, self.backend)) {
+        let cached = match ino.and_then(|ino| self.os.fs.volume_file(ino, self.backend)) {
             Some(file) => file.cached_pages(range),
-            None => ino.and_then(|ino| self.os.contents(ino).ok()).map_or(0, |contents| contents.data_pages(range)),
+            None => ino.and_then(|ino| self.os.fs.contents(ino).ok()).map_or(0, |contents| contents.data_pages(range)),
         };
         self.write_value(to, &CacheState { cached, ..CacheState::default() })?;
         Ok(0)

@@ -38,7 +38,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_syncfs(&mut self, fd: i32) -> SyscallResult {
         let file = self.file(fd)?;
-        self.os.ino_of(Node::Open(file)).map_or(Ok(0), |ino| self.sync_volume(ino, 0))
+        self.os.fs.ino_of(Node::Open(file)).map_or(Ok(0), |ino| self.sync_volume(ino, 0))
     }
 
     pub(crate) fn sys_sync_file_range(&mut self, fd: i32, offset: i64, len: i64, flags: u32) -> SyscallResult {
@@ -53,7 +53,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sync_all(&mut self) -> SyscallResult {
-        self.continue_sync(SyncWait { volume: 0, end: self.os.disks.list.len(), commit: None, result: 0 })
+        self.continue_sync(SyncWait { volume: 0, end: self.os.fs.volume_count(), commit: None, result: 0 })
     }
 
     /// `sync` ignores errors.
@@ -67,9 +67,9 @@ impl SyscallContext<'_> {
     pub(crate) fn continue_sync(&mut self, mut sync_wait: SyncWait) -> SyscallResult {
         while sync_wait.volume < sync_wait.end {
             let index = sync_wait.volume;
-            let commit = sync_wait.commit.or_else(|| self.os.request_commit(index));
-            self.os.poll_disks(self.backend);
-            match commit.map(|commit| self.os.disks.list[index].commit_result(commit)) {
+            let commit = sync_wait.commit.or_else(|| self.os.fs.request_commit(index));
+            self.os.fs.poll_disks(&mut self.os.context, self.backend);
+            match commit.map(|commit| self.os.fs.commit_result(index, commit)) {
                 None | Some(Some(Ok(()))) => sync_wait = SyncWait { volume: index + 1, commit: None, ..sync_wait },
                 Some(Some(Err(errno))) => return Err(errno.into()),
                 Some(None) => {

@@ -7,7 +7,6 @@ use crate::fs::volume::file::Run;
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
 use alloc::vec;
 use linux_raw_sys::general::RLIMIT_FSIZE;
 
@@ -35,7 +34,7 @@ impl SyscallContext<'_> {
         let mut exit = None;
         let len = total_len(iovecs);
         while done < len && exit.is_none() {
-            let mut file = self.os.volume_file(ino, self.backend).ok_or(Errno::EINVAL)?;
+            let mut file = self.os.fs.volume_file(ino, self.backend).ok_or(Errno::EINVAL)?;
             match file.locate(source.offset, (len - done).min(COPY_BUFFER_BYTES) as usize, source.offset + (len - done))
             {
                 Ok(runs) if runs.is_empty() => break,
@@ -50,7 +49,8 @@ impl SyscallContext<'_> {
                 Err(errno) => exit = Some(errno.into()),
             }
         }
-        self.end_transfer(done, exit).inspect(|_| self.os.record_read(ino, source.flags, done > 0))
+        self.end_transfer(done, exit)
+            .inspect(|_| self.os.fs.record_read(&mut self.os.context, ino, source.flags, done > 0))
     }
 
     /// Copies to buffers that are known to be writable.
@@ -76,11 +76,11 @@ impl SyscallContext<'_> {
                 Err(cause) => exit = Some(cause),
             }
         }
-        let writers = &mut self.os.vfs.volumes[volume_of(ino).ok_or(Errno::EINVAL)?].writers;
+
         if done > 0 && exit == Some(SyscallExit::WaitForDisk) {
-            writers.insert(ino, self.tid);
-        } else if done > 0 && writers.remove(&ino).is_some() {
-            self.os.wake_all(WaitKey::PageCache);
+            self.os.fs.suspend_write(ino, self.tid);
+        } else if done > 0 {
+            self.os.fs.finish_write(&mut self.os.context, ino);
         }
         self.end_transfer(done, exit)
     }
@@ -89,14 +89,13 @@ impl SyscallContext<'_> {
     /// Writes, above all with `O_APPEND`, must not interleave.
     pub(super) fn wait_to_write(&mut self, ino: Ino) -> Result<(), Errno> {
         let Some(index) = volume_of(ino) else { return Ok(()) };
-        let other = self.os.vfs.volumes[index].writers.get(&ino).filter(|&&writer| writer != self.tid);
-        if other.and_then(|writer| self.os.tasks.get(writer)).is_some_and(|task| task.progress.file_bytes > 0) {
+        let other = self.os.fs.unfinished_writer(ino).filter(|&writer| writer != self.tid);
+        if other.and_then(|writer| self.os.tasks.task(writer)).is_some_and(|task| task.progress.file_bytes > 0) {
             // The write-back that this causes ends the wait even if the other thread is killed.
-            self.os.vfs.mark_dirty(ino);
-            self.os.arm_writeback_timer();
+            self.os.fs.schedule_writeback(&mut self.os.context, ino);
             return Err(Errno::WAIT_FOR_DISK);
         }
-        self.os.wait_for_growth(ino)?;
-        self.os.throttle_writes(index)
+        self.os.fs.wait_for_growth(ino)?;
+        self.os.fs.throttle_writes(index)
     }
 }

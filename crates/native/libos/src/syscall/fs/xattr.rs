@@ -95,13 +95,13 @@ impl SyscallContext<'_> {
     fn get_xattr(&mut self, target: Target, name: u64, addr: u64, size: u64) -> SyscallResult {
         let name = self.read_xattr_name(name)?;
         let node = self.xattr_node(target)?;
-        let value = self.os.get_xattr(self.pid, node, &name)?;
+        let value = self.os.fs.get_xattr(&self.os.context, &self.os.tasks, self.pid, node, &name)?;
         self.write_xattr_result(&value, addr, size)
     }
 
     fn list_xattr(&mut self, target: Target, addr: u64, size: u64) -> SyscallResult {
         let node = self.xattr_node(target)?;
-        let names = self.os.list_xattrs(self.pid, node)?;
+        let names = self.os.fs.list_xattrs(&self.os.tasks, self.pid, node)?;
         self.write_xattr_result(&names, addr, size)
     }
 
@@ -113,14 +113,22 @@ impl SyscallContext<'_> {
         }
         let value = self.read(addr, size as usize)?;
         let node = self.xattr_node(target)?;
-        self.os.set_xattr(self.pid, node, &name, Some(value), flags)?;
+        self.os.fs.set_xattr(&mut self.os.context, &self.os.tasks, self.pid, node, &name, Some(value), flags)?;
         Ok(0)
     }
 
     fn remove_xattr(&mut self, target: Target, name: u64) -> SyscallResult {
         let name = self.read_xattr_name(name)?;
         let node = self.xattr_node(target)?;
-        self.os.set_xattr(self.pid, node, &name, None, XattrFlags::XATTR_REPLACE)?;
+        self.os.fs.set_xattr(
+            &mut self.os.context,
+            &self.os.tasks,
+            self.pid,
+            node,
+            &name,
+            None,
+            XattrFlags::XATTR_REPLACE,
+        )?;
         Ok(0)
     }
 }

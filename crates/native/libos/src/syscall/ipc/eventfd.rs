@@ -15,7 +15,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_eventfd2(&mut self, count: u32, flags: u32) -> SyscallResult {
         let flags = EventFdFlags::parse(flags)?;
-        let id = self.os.create_eventfd(count, flags.contains(EventFdFlags::EFD_SEMAPHORE));
+        let id = self.os.ipc.eventfds.create_eventfd(count, flags.contains(EventFdFlags::EFD_SEMAPHORE));
         let open_flags = (flags - EventFdFlags::EFD_SEMAPHORE).bits() | O_RDWR;
         Ok(self.open_anonymous(FileKind::EventFd(id), open_flags, b"anon_inode:[eventfd]")?)
     }

@@ -90,13 +90,13 @@ impl SyscallContext<'_> {
     /// Wakes up to `count` waiters. Stores the index of the woken futex in each waiter's `progress.done`, which
     /// `futex_waitv` returns.
     fn wake_futex(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
-        let woken = self.os.wait_queues.take(key, bits, count);
+        let woken = self.os.context.wait_queues.take(key, bits, count);
         for &id in &woken {
-            if let Some(task) = self.os.tasks.get_mut(&id).filter(|task| !task.wait_entries.is_empty()) {
+            if let Some(task) = self.os.tasks.task_mut(id).filter(|task| !task.wait_entries.is_empty()) {
                 task.progress.is_woken = true;
                 task.progress.done = task.wait_entries.iter().position(|entry| entry.0 == key).unwrap_or(0) as u64;
             }
-            self.os.wake_task(id);
+            self.os.tasks.wake_task(&mut self.os.context, id);
         }
         woken.len() as u64
     }
@@ -166,7 +166,7 @@ impl SyscallContext<'_> {
                 let key = self.futex_key(futex)?;
                 self.backend.stop_other_cpus();
                 self.write_value(addr, &0u32)?;
-                self.os.wake_one(key, WaitMode::Consumer);
+                self.os.context.wake_one(key, WaitMode::Consumer);
                 Ok(0)
             }
             _ => Err(Errno::ENOSYS.into()),
@@ -175,14 +175,14 @@ impl SyscallContext<'_> {
 
     /// Reads a time on the real-time or monotonic clock. A null pointer means no deadline.
     pub(super) fn read_absolute_timeout(&mut self, addr: u64, is_realtime: bool) -> Result<Option<VirtTime>, Errno> {
-        let epoch = if is_realtime { self.os.wall_clock() - self.os.now.0 } else { 0 };
+        let epoch = if is_realtime { self.os.context.wall_clock() - self.os.context.now.0 } else { 0 };
         Ok(if addr == 0 { None } else { Some(VirtTime(self.read_timespec(addr)?.saturating_sub(epoch))) })
     }
 
     /// Sets the deadline of a wait. Fails with `ETIMEDOUT` if it has passed.
     pub(super) fn arm_deadline(&mut self, deadline: Option<VirtTime>) -> Result<(), Errno> {
         match deadline {
-            Some(deadline) if deadline <= self.os.now || self.task().progress.timed_out => {
+            Some(deadline) if deadline <= self.os.context.now || self.task().progress.timed_out => {
                 return Err(Errno::ETIMEDOUT);
             }
             Some(deadline) => self.set_wait_deadline(deadline),
@@ -217,9 +217,9 @@ impl SyscallContext<'_> {
             return Ok(self.wake_futex(from_key, FUTEX_BITSET_MATCH_ANY, wakes + moves));
         }
         let woken = self.wake_futex(from_key, FUTEX_BITSET_MATCH_ANY, wakes);
-        let moved = self.os.wait_queues.requeue(from_key, to_key, moves);
+        let moved = self.os.context.wait_queues.requeue(from_key, to_key, moves);
         for (id, old, new) in &moved {
-            let entries = self.os.tasks.get_mut(id).into_iter().flat_map(|task| &mut task.wait_entries);
+            let entries = self.os.tasks.task_mut(*id).into_iter().flat_map(|task| &mut task.wait_entries);
             for entry in entries.filter(|entry| *entry == old) {
                 *entry = *new;
             }
@@ -235,13 +235,13 @@ impl SyscallContext<'_> {
         match TaskId(self.global_id(value & FUTEX_TID_MASK)) {
             TaskId(0) => {
                 // The flag makes the new owner unlock with a syscall, which wakes the next waiter.
-                let waiters = if self.os.wait_queues.has_waiter(key) { FUTEX_WAITERS } else { 0 };
+                let waiters = if self.os.context.wait_queues.has_waiter(key) { FUTEX_WAITERS } else { 0 };
                 self.write_value(futex.addr, &(value | waiters | local_id(self.tid.0)))?;
                 self.task().wakeup = None;
                 Ok(0)
             }
             owner if owner == self.tid => Err(Errno::EDEADLK.into()),
-            owner if !self.os.tasks.contains_key(&owner) => Err(Errno::ESRCH.into()),
+            owner if !self.os.tasks.has_task(owner) => Err(Errno::ESRCH.into()),
             _ if !may_wait => Err(Errno::EAGAIN.into()),
             _ => {
                 self.write_value(futex.addr, &(value | FUTEX_WAITERS))?;

@@ -56,18 +56,18 @@ impl SyscallContext<'_> {
         let attributes = self.read_optional(attributes)?;
         let name = self.read_queue_name(name)?;
         self.lowest_free_fd(0)?;
-        let id = match self.os.posix_queues.find(&name) {
+        let id = match self.os.ipc.posix_queues.find(&name) {
             Some(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(Errno::EEXIST.into()),
             Some(_) if flags & O_ACCMODE == O_ACCMODE => return Err(Errno::EINVAL.into()),
             Some(id) => {
                 let access = if is_readable(flags) { R_OK } else { 0 } | if is_writable(flags) { W_OK } else { 0 };
-                let permissions = self.os.posix_queues.get(id)?.permissions;
+                let permissions = self.os.ipc.posix_queues.get(id)?.permissions;
                 permissions.check(&self.credentials(), access).map(|()| id)?
             }
             None if flags & O_CREAT == 0 => return Err(Errno::ENOENT.into()),
             None => self.create_queue(name.clone(), mode, attributes)?,
         };
-        self.os.posix_queues.acquire(id)?;
+        self.os.ipc.posix_queues.acquire(id)?;
         let flags = flags & (O_ACCMODE | O_NONBLOCK) | O_CLOEXEC;
         Ok(self.open_anonymous(FileKind::MessageQueue(id), flags, &[b"/", &name[..]].concat())?)
     }
@@ -79,8 +79,8 @@ impl SyscallContext<'_> {
         attributes: Option<QueueAttributes>,
     ) -> Result<QueueId, Errno> {
         let is_privileged = self.credentials().has(CAP_SYS_RESOURCE);
-        let (uid, gid) = self.os.current_owner();
-        if self.os.posix_queues.len() >= if is_privileged { HARD_LIMITS.0 as usize } else { MAX_QUEUES } {
+        let (uid, gid) = self.os.tasks.current_owner();
+        if self.os.ipc.posix_queues.len() >= if is_privileged { HARD_LIMITS.0 as usize } else { MAX_QUEUES } {
             return Err(Errno::ENOSPC);
         }
         let (count, size) = attributes.map_or(DEFAULT_LIMITS, |it| (it.max_messages, it.message_size));
@@ -91,17 +91,17 @@ impl SyscallContext<'_> {
         let mode = mode & MODE_BITS & !self.process().umask;
         let permissions = IpcPermissions { uid, gid, creator_uid: uid, creator_gid: gid, mode, ..Default::default() };
         let limit = self.process().limits.soft(RLIMIT_MSGQUEUE);
-        self.os.create_queue(name, PosixQueue::new(permissions, count, size), limit)
+        self.os.ipc.posix_queues.create_queue(&self.os.context, name, PosixQueue::new(permissions, count, size), limit)
     }
 
     pub(crate) fn sys_mq_unlink(&mut self, name: u64) -> SyscallResult {
         let name = self.read_queue_name(name)?;
         let caller = self.task().credentials.clone();
-        let id = self.os.posix_queues.find(&name).ok_or(Errno::ENOENT)?;
-        if self.os.posix_queues.get(id)?.permissions.uid != caller.uid().fs {
+        let id = self.os.ipc.posix_queues.find(&name).ok_or(Errno::ENOENT)?;
+        if self.os.ipc.posix_queues.get(id)?.permissions.uid != caller.uid().fs {
             caller.require(CAP_FOWNER)?;
         }
-        self.os.unlink_queue(&name);
+        self.os.ipc.posix_queues.unlink_queue(&mut self.os.context, &self.os.tasks, &self.os.fs, &name);
         Ok(0)
     }
 
@@ -142,12 +142,20 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let (id, flags) = self.queue_of(fd, is_writable)?;
-        if len > self.os.posix_queues.get(id)?.message_size {
+        if len > self.os.ipc.posix_queues.get(id)?.message_size {
             return Err(Errno::EMSGSIZE.into());
         }
         let text = self.read(addr, len as usize)?;
         let uid = self.credentials().uid().real;
-        if self.os.send_to_queue(id, priority, text, (crate::ids::local_id(self.pid), uid))? {
+        if self.os.ipc.posix_queues.send_to_queue(
+            &mut self.os.context,
+            &mut self.os.tasks,
+            &self.os.fs,
+            id,
+            priority,
+            text,
+            (crate::ids::local_id(self.pid), uid),
+        )? {
             return Ok(0);
         }
         self.wait_for_queue(WaitKey::Queue(id), WaitMode::Producer, flags, deadline)
@@ -163,10 +171,10 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         let deadline = self.read_absolute_timeout(timeout, true)?;
         let (id, flags) = self.queue_of(fd, is_readable)?;
-        if len < self.os.posix_queues.get(id)?.message_size {
+        if len < self.os.ipc.posix_queues.get(id)?.message_size {
             return Err(Errno::EMSGSIZE.into());
         }
-        let Some((priority, text)) = self.os.receive_from_queue(id) else {
+        let Some((priority, text)) = self.os.ipc.posix_queues.receive_from_queue(&mut self.os.context, id) else {
             return self.wait_for_queue(WaitKey::QueueReceiver(id), WaitMode::Consumer, flags, deadline);
         };
         self.write_optional(priority_addr, &priority.to_le_bytes())?;
@@ -178,8 +186,15 @@ impl SyscallContext<'_> {
         let how = self.read_optional(addr)?.map(|request| self.read_notification(request)).transpose()?;
         let (id, _) = self.queue_of(fd, |_| true)?;
         match how {
-            Some(how) => self.os.register_with_queue(id, self.pid, how)?,
-            None => self.os.unregister_from_queue(id, self.pid),
+            Some(how) => self.os.ipc.posix_queues.register_with_queue(
+                &mut self.os.context,
+                &self.os.tasks,
+                &self.os.fs,
+                id,
+                self.pid,
+                how,
+            )?,
+            None => self.os.ipc.posix_queues.unregister_from_queue(&mut self.os.context, id, self.pid),
         }
         Ok(0)
     }
@@ -198,7 +213,7 @@ impl SyscallContext<'_> {
                 let FileKind::Socket(id) = self.file_description(signal as i32)?.kind else {
                     return Err(Errno::ENOTSOCK);
                 };
-                (self.os.socket(id)?.family == AF_NETLINK)
+                (self.os.network.socket(id)?.family == AF_NETLINK)
                     .then_some(Notification::Netlink(file, cookie))
                     .ok_or(Errno::EINVAL)
             }
@@ -216,7 +231,7 @@ impl SyscallContext<'_> {
             self.file_description(fd)?.flags = flags & !O_NONBLOCK | new.flags as u32;
         }
         if old_addr != 0 {
-            let queue @ &PosixQueue { max_messages, message_size, .. } = self.os.posix_queues.get(id)?;
+            let queue @ &PosixQueue { max_messages, message_size, .. } = self.os.ipc.posix_queues.get(id)?;
             let flags = (flags & O_NONBLOCK).into();
             let count = queue.len();
             self.write_value(old_addr, &QueueAttributes { flags, max_messages, message_size, count, unused: [0; 4] })?;

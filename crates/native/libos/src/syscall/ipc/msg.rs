@@ -49,14 +49,17 @@ abi_structs! {
 impl SyscallContext<'_> {
     pub(crate) fn sys_msgget(&mut self, key: i32, flags: u32) -> SyscallResult {
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
-        let queues = &mut self.os.message_queues.table;
+        let now = self.os.context.wall_clock_seconds();
+        let queues = &mut self.os.ipc.message_queues.table;
         Ok(match queues.find(key, flags, &caller)?.map(|queue| queue.id) {
             Some(id) => id,
-            None if queues.len() >= self.os.sysctls.msgmni => return Err(Errno::ENOSPC.into()),
-            None => {
-                queues.add((key, flags), &caller, now, Queue { capacity: self.os.sysctls.msgmnb, ..Queue::default() })
-            }
+            None if queues.len() >= self.os.context.sysctls.msgmni => return Err(Errno::ENOSPC.into()),
+            None => queues.add(
+                (key, flags),
+                &caller,
+                now,
+                Queue { capacity: self.os.context.sysctls.msgmnb, ..Queue::default() },
+            ),
         } as u64)
     }
 
@@ -64,7 +67,7 @@ impl SyscallContext<'_> {
     fn message_queue(&mut self, id: IpcId, access: u32) -> Result<&Queue, Errno> {
         let caller = self.task().credentials.clone();
         let has_waited = self.task().progress.is_woken;
-        match self.os.message_queues.table.access(id, &caller, access) {
+        match self.os.ipc.message_queues.table.access(id, &caller, access) {
             Err(Errno::EINVAL) if has_waited => Err(Errno::EIDRM),
             queue => Ok(&queue?.body),
         }
@@ -72,12 +75,17 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_msgsnd(&mut self, id: IpcId, addr: u64, len: u64, flags: u32) -> SyscallResult {
         let kind: i64 = self.read_value(addr)?;
-        if len > self.os.sysctls.msgmax || kind < 1 {
+        if len > self.os.context.sysctls.msgmax || kind < 1 {
             return Err(Errno::EINVAL.into());
         }
         let text = self.read(addr + TEXT_OFFSET, len as usize)?;
         self.message_queue(id, W_OK)?;
-        if self.os.push_message(id, Message { kind, text }, local_id(self.pid))? {
+        if self.os.ipc.message_queues.push_message(
+            &mut self.os.context,
+            id,
+            Message { kind, text },
+            local_id(self.pid),
+        )? {
             return Ok(0);
         }
         if flags & IPC_NOWAIT != 0 {
@@ -110,7 +118,7 @@ impl SyscallContext<'_> {
         let Message { kind, mut text } = if is_copy {
             queue.messages[position].clone()
         } else {
-            self.os.take_message(id, position, local_id(self.pid))?
+            self.os.ipc.message_queues.take_message(&mut self.os.context, id, position, local_id(self.pid))?
         };
         text.truncate(max);
         self.write_value(addr, &kind)?;
@@ -120,20 +128,23 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_msgctl(&mut self, id: IpcId, command: u32, addr: u64) -> SyscallResult {
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
-        let queues = &mut self.os.message_queues.table;
+        let now = self.os.context.wall_clock_seconds();
+        let queues = &mut self.os.ipc.message_queues.table;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
-            IPC_RMID => queues.control(id, &caller).map(drop).map(|()| self.os.remove_message_queue(id))?,
+            IPC_RMID => queues
+                .control(id, &caller)
+                .map(drop)
+                .map(|()| self.os.ipc.message_queues.remove_message_queue(&mut self.os.context, id))?,
             IPC_SET => {
                 let new: QueueStatus = self.read_value(addr)?;
-                let queue = self.os.message_queues.table.control(id, &caller)?;
-                if new.capacity > self.os.sysctls.msgmnb {
+                let queue = self.os.ipc.message_queues.table.control(id, &caller)?;
+                if new.capacity > self.os.context.sysctls.msgmnb {
                     caller.require(CAP_SYS_RESOURCE)?;
                 }
                 queue.set_permissions(new.permissions, now)?;
                 queue.body.capacity = new.capacity;
-                self.os.wake_message_waiters(id);
+                self.os.ipc.message_queues.wake_message_waiters(&mut self.os.context, id);
             }
             IPC_STAT | MSG_STAT | MSG_STAT_ANY => {
                 let id = if command == IPC_STAT { id } else { queues.id_at(id)? };
@@ -148,9 +159,9 @@ impl SyscallContext<'_> {
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
             IPC_INFO | MSG_INFO => {
-                let msgmax = self.os.sysctls.msgmax as u32;
-                let msgmnb = self.os.sysctls.msgmnb as u32;
-                let msgmni = self.os.sysctls.msgmni as u32;
+                let msgmax = self.os.context.sysctls.msgmax as u32;
+                let msgmnb = self.os.context.sysctls.msgmnb as u32;
+                let msgmni = self.os.context.sysctls.msgmni as u32;
                 let mut info = MsgInfo { msgmax, msgmnb, msgmni, ..Default::default() };
                 let highest = queues.highest_index();
                 if command == MSG_INFO {

@@ -48,8 +48,14 @@ abi_structs! {
 impl SyscallContext<'_> {
     pub(crate) fn sys_semget(&mut self, key: i32, count: u32, flags: u32) -> SyscallResult {
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
-        Ok(self.os.semaphores.open((key, flags), count as usize, self.os.sysctls.semaphores, &caller, now)? as u64)
+        let now = self.os.context.wall_clock_seconds();
+        Ok(self.os.ipc.semaphores.open(
+            (key, flags),
+            count as usize,
+            self.os.context.sysctls.semaphores,
+            &caller,
+            now,
+        )? as u64)
     }
 
     pub(crate) fn sys_semop(&mut self, id: IpcId, addr: u64, count: u32) -> SyscallResult {
@@ -60,18 +66,24 @@ impl SyscallContext<'_> {
         if let Some(outcome) = self.task().progress.outcome {
             return Ok(outcome.map(|()| 0)?);
         }
-        if !(1..=self.os.sysctls.semaphores.semopm).contains(&(count as usize)) {
+        if !(1..=self.os.context.sysctls.semaphores.semopm).contains(&(count as usize)) {
             return Err(if count == 0 { Errno::EINVAL } else { Errno::E2BIG }.into());
         }
         let operations: Vec<Operation> = self.read_array(addr, count as usize)?;
         let deadline = self.read_timeout(timeout)?;
         let caller = self.task().credentials.clone();
-        let set = self.os.semaphores.sets.get(id)?;
+        let set = self.os.ipc.semaphores.sets.get(id)?;
         if operations.iter().any(|operation| usize::from(operation.index) >= set.body.semaphores.len()) {
             return Err(Errno::EFBIG.into());
         }
         set.permissions.check(&caller, if operations.iter().any(|it| it.delta != 0) { W_OK } else { R_OK })?;
-        if self.os.operate_semaphores(id, (self.tid, self.pid), operations)? {
+        if self.os.ipc.semaphores.operate_semaphores(
+            &mut self.os.context,
+            &mut self.os.tasks,
+            id,
+            (self.tid, self.pid),
+            operations,
+        )? {
             return Ok(0);
         }
         if self.task().progress.timed_out {
@@ -86,14 +98,17 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_semctl(&mut self, id: IpcId, index: u32, command: u32, arg: u64) -> SyscallResult {
         let index = index as usize;
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
-        let sets = &mut self.os.semaphores.sets;
+        let now = self.os.context.wall_clock_seconds();
+        let sets = &mut self.os.ipc.semaphores.sets;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
-            IPC_RMID => sets.control(id, &caller).map(drop).map(|()| self.os.remove_semaphores(id))?,
+            IPC_RMID => sets
+                .control(id, &caller)
+                .map(drop)
+                .map(|()| self.os.ipc.semaphores.remove_semaphores(&mut self.os.context, &mut self.os.tasks, id))?,
             IPC_SET => {
                 let new: SetStatus = self.read_value(arg)?;
-                self.os.semaphores.sets.control(id, &caller)?.set_permissions(new.permissions, now)?;
+                self.os.ipc.semaphores.sets.control(id, &caller)?.set_permissions(new.permissions, now)?;
             }
             IPC_STAT | SEM_STAT | SEM_STAT_ANY => {
                 let id = if command == IPC_STAT { id } else { sets.id_at(id)? };
@@ -114,7 +129,12 @@ impl SyscallContext<'_> {
                 return Ok(match command {
                     GETPID => visible_id(self.pid, semaphore.pid).into(),
                     GETVAL => semaphore.value as u64,
-                    _ => self.os.count_semaphore_waiters(id, index as u16, command == GETZCNT) as u64,
+                    _ => self.os.ipc.semaphores.count_semaphore_waiters(
+                        &self.os.context,
+                        id,
+                        index as u16,
+                        command == GETZCNT,
+                    ) as u64,
                 });
             }
             GETALL => {
@@ -125,12 +145,26 @@ impl SyscallContext<'_> {
             SETVAL => {
                 let value = i16::try_from(arg as i32).ok().filter(|&value| value >= 0).ok_or(Errno::ERANGE)?;
                 sets.access(id, &caller, W_OK)?;
-                self.os.set_semaphores(id, index..index + 1, &[value], self.pid)?;
+                self.os.ipc.semaphores.set_semaphores(
+                    &mut self.os.context,
+                    &mut self.os.tasks,
+                    id,
+                    index..index + 1,
+                    &[value],
+                    self.pid,
+                )?;
             }
             SETALL => {
                 let count = sets.access(id, &caller, W_OK)?.body.semaphores.len();
                 let values = self.read_array(arg, count)?;
-                self.os.set_semaphores(id, 0..count, &values, self.pid)?;
+                self.os.ipc.semaphores.set_semaphores(
+                    &mut self.os.context,
+                    &mut self.os.tasks,
+                    id,
+                    0..count,
+                    &values,
+                    self.pid,
+                )?;
             }
             _ => return Err(Errno::EINVAL.into()),
         }
@@ -138,9 +172,9 @@ impl SyscallContext<'_> {
     }
 
     fn semaphore_info(&mut self, with_usage: bool, addr: u64) -> SyscallResult {
-        let semaphores = &self.os.semaphores;
+        let semaphores = &self.os.ipc.semaphores;
         let semvmx = i16::MAX as u32;
-        let limits = self.os.sysctls.semaphores;
+        let limits = self.os.context.sysctls.semaphores;
         let [semmni, semmns, semmsl, semopm] =
             [limits.semmni, limits.semmns, limits.semmsl, limits.semopm].map(|limit| limit as u32);
         let (semusz, semaem) =
@@ -152,6 +186,6 @@ impl SyscallContext<'_> {
             addr,
             &SemInfo { semmap, semmni, semmns, semmnu, semmsl, semopm, semume, semusz, semvmx, semaem },
         )?;
-        Ok(self.os.semaphores.sets.highest_index())
+        Ok(self.os.ipc.semaphores.sets.highest_index())
     }
 }

@@ -62,12 +62,11 @@ abi_structs! {
 impl SyscallContext<'_> {
     pub(crate) fn sys_shmget(&mut self, key: i32, size: u64, flags: u32) -> SyscallResult {
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
         let len = page_align_up(size);
-        if let Some(segment) = self.os.shm_segments.find(key, flags, &caller)? {
+        if let Some(segment) = self.os.ipc.segments.table.find(key, flags, &caller)? {
             return if size > segment.body.size { Err(Errno::EINVAL.into()) } else { Ok(segment.id as u64) };
         }
-        if len == 0 || size > self.os.sysctls.shmmax {
+        if len == 0 || size > self.os.context.sysctls.shmmax {
             return Err(Errno::EINVAL.into());
         }
         // As on Linux without reserved huge pages. Databases try this first.
@@ -75,26 +74,26 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOMEM.into());
         }
         let total_pages =
-            || self.os.shm_segments.iter().map(|other| other.body.size.div_ceil(PAGE)).sum::<u64>() + len / PAGE;
-        if self.os.shm_segments.len() >= self.os.sysctls.shmmni
-            || self.os.sysctls.shmall.is_some_and(|max| total_pages() > max)
+            || self.os.ipc.segments.table.iter().map(|other| other.body.size.div_ceil(PAGE)).sum::<u64>() + len / PAGE;
+        if self.os.ipc.segments.table.len() >= self.os.context.sysctls.shmmni
+            || self.os.context.sysctls.shmall.is_some_and(|max| total_pages() > max)
         {
             return Err(Errno::ENOSPC.into());
         }
-        let object = self.new_object(len)?;
-        self.os.set_object_persistent(object, true);
+        let object = self.os.fs.create_object(len, self.backend)?;
+
         let segment =
             Segment { size, object, attach_time: 0, detach_time: 0, creator_pid: local_id(self.pid), last_pid: 0 };
-        let id = self.os.shm_segments.add((key, flags), &caller, now, segment);
-        self.os.segment_ids.insert(object, id);
+        let id = self.os.ipc.segments.add_segment(&self.os.context, &mut self.os.fs, (key, flags), &caller, segment);
         Ok(id as u64)
     }
 
     pub(crate) fn sys_shmat(&mut self, id: IpcId, addr: u64, flags: u32) -> SyscallResult {
         let caller = self.task().credentials.clone();
         let is_read_only = flags & SHM_RDONLY != 0;
-        let now = self.os.ipc_time();
-        let segment = self.os.shm_segments.access(id, &caller, if is_read_only { R_OK } else { R_OK | W_OK })?.body;
+        let now = self.os.context.wall_clock_seconds();
+        let segment =
+            self.os.ipc.segments.table.access(id, &caller, if is_read_only { R_OK } else { R_OK | W_OK })?.body;
         if flags & SHM_EXEC != 0 {
             return Err(self.refuse("SHM_EXEC", Errno::EACCES).into());
         }
@@ -119,7 +118,8 @@ impl SyscallContext<'_> {
             len,
             Vma { backing, deny_write: is_read_only, ..Vma::private(protection, VmaName::None) },
         )?;
-        self.os.shm_segments.get(id)?.body = Segment { attach_time: now, last_pid: local_id(self.pid), ..segment };
+        self.os.ipc.segments.table.get(id)?.body =
+            Segment { attach_time: now, last_pid: local_id(self.pid), ..segment };
         Ok(start)
     }
 
@@ -127,11 +127,11 @@ impl SyscallContext<'_> {
         let first =
             self.address_space().vmas.get(addr).filter(|(range, _)| range.start == addr).map(|(_, vma)| vma.backing);
         let Some(Backing::Shared(object, 0)) = first else { return Err(Errno::EINVAL.into()) };
-        let id = *self.os.segment_ids.get(&object).ok_or(Errno::EINVAL)?;
-        let segment = self.os.shm_segments.get(id)?.body;
+        let id = self.os.ipc.segments.segment_of(object).ok_or(Errno::EINVAL)?;
+        let segment = self.os.ipc.segments.table.get(id)?.body;
         // This comes first, because a removed segment ends with its last mapping.
-        self.os.shm_segments.get(id)?.body =
-            Segment { detach_time: self.os.ipc_time(), last_pid: local_id(self.pid), ..segment };
+        self.os.ipc.segments.table.get(id)?.body =
+            Segment { detach_time: self.os.context.wall_clock_seconds(), last_pid: local_id(self.pid), ..segment };
         // `mprotect` may have split the mapping.
         let is_match = |(range, vma): (Range<u64>, &Vma)| {
             (vma.backing == Backing::Shared(segment.object, range.start.wrapping_sub(addr))).then_some(range)
@@ -146,19 +146,19 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_shmctl(&mut self, id: IpcId, command: u32, addr: u64) -> SyscallResult {
         let caller = self.task().credentials.clone();
-        let now = self.os.ipc_time();
-        let shmmax = self.os.sysctls.shmmax;
-        let shmmni = self.os.sysctls.shmmni as u64;
-        let shmall = self.os.sysctls.shmall.unwrap_or(self.os.config.max_memory / PAGE);
-        let segments = &mut self.os.shm_segments;
+        let now = self.os.context.wall_clock_seconds();
+        let shmmax = self.os.context.sysctls.shmmax;
+        let shmmni = self.os.context.sysctls.shmmni as u64;
+        let shmall = self.os.context.sysctls.shmall.unwrap_or(self.os.context.config.max_memory / PAGE);
+        let segments = &mut self.os.ipc.segments.table;
         match command {
             _ if id < 0 => return Err(Errno::EINVAL.into()),
-            IPC_RMID => {
-                segments.control(id, &caller).map(drop).and_then(|()| self.os.remove_segment(id, self.backend))?
-            }
+            IPC_RMID => segments.control(id, &caller).map(drop).and_then(|()| {
+                self.os.ipc.segments.remove_segment(&mut self.os.context, &mut self.os.fs, id, self.backend)
+            })?,
             IPC_SET => {
                 let new: SegmentStatus = self.read_value(addr)?;
-                self.os.shm_segments.control(id, &caller)?.set_permissions(new.permissions, now)?;
+                self.os.ipc.segments.table.control(id, &caller)?.set_permissions(new.permissions, now)?;
             }
             SHM_LOCK | SHM_UNLOCK => {
                 let permissions = &mut segments.get(id)?.permissions;
@@ -175,7 +175,7 @@ impl SyscallContext<'_> {
                     SegmentStatus { size, attach_time, detach_time, creator_pid, last_pid, ..Default::default() };
                 status.permissions = found.permissions;
                 status.change_time = found.change_time;
-                status.attachments = self.os.count_attachments(&segment);
+                status.attachments = self.os.ipc.segments.count_attachments(&self.os.fs, &segment);
                 self.write_value(addr, &status)?;
                 return Ok(if command == IPC_STAT { 0 } else { id as u64 });
             }
@@ -192,6 +192,6 @@ impl SyscallContext<'_> {
             }
             _ => return Err(Errno::EINVAL.into()),
         }
-        Ok(if matches!(command, IPC_INFO | SHM_INFO) { self.os.shm_segments.highest_index() } else { 0 })
+        Ok(if matches!(command, IPC_INFO | SHM_INFO) { self.os.ipc.segments.table.highest_index() } else { 0 })
     }
 }

@@ -47,7 +47,7 @@ impl SyscallContext<'_> {
         if self.task().progress.has_measurement {
             return Ok(());
         }
-        self.os.request_measurement(self.tid, space);
+        self.os.memory.request_measurement(&mut self.os.context, &mut self.os.tasks, self.tid, space);
         Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 
@@ -101,10 +101,11 @@ impl SyscallContext<'_> {
             Backing::Shared(object, offset) if !vma.deny_write => (object, offset),
             _ => return Err(Errno::EACCES),
         };
-        if let Some(mut file) = vma.file.and_then(|(ino, _)| self.os.volume_file(ino, self.backend)) {
+        if let Some(mut file) = vma.file.and_then(|(ino, _)| self.os.fs.volume_file(ino, self.backend)) {
             return file.punch_hole(offset..offset + (range.end - range.start));
         }
-        let end = self.os.objects.get(&object).map_or(0, |object| object.len).min(offset + (range.end - range.start));
+        let end =
+            self.os.fs.objects().get(&object).map_or(0, |object| object.len).min(offset + (range.end - range.start));
         if offset < end { self.backend.clear_object(object, offset..end).map_err(|_| Errno::ENOMEM) } else { Ok(()) }
     }
 
@@ -232,9 +233,9 @@ impl SyscallContext<'_> {
         if is_empty(&remote) {
             return Ok(0);
         }
-        let target = self.os.inspect_process(self.pid, self.process_named(pid as u32))?;
+        let target = self.os.tasks.inspect_process(self.pid, self.process_named(pid as u32))?;
         let space = target.tasks.first().map(|_| target.space).ok_or(Errno::ESRCH)?;
-        self.wait_for_detached(self.os.is_detached(space))?;
+        self.wait_for_detached(self.os.tasks.is_detached(space))?;
         let mut sides = [(space, remote), (self.space, local)].map(|(space, buffers)| {
             (space, buffers.into_iter().filter(|buffer| buffer.1 > 0).collect::<VecDeque<_>>())
         });
@@ -245,8 +246,8 @@ impl SyscallContext<'_> {
         let mut done = 0;
         while let Some((source, target)) = sources.front_mut().zip(targets.front_mut()) {
             let len = source.1.min(target.1).min(COPY_BYTES);
-            let bytes = self.os.read_memory(source_space, source.0, len, self.backend);
-            let copied = self.os.write_memory(target_space, target.0, &bytes, self.backend);
+            let bytes = self.os.memory.read_memory(&self.os.fs, source_space, source.0, len, self.backend);
+            let copied = self.os.memory.write_memory(&self.os.fs, target_space, target.0, &bytes, self.backend);
             done += copied;
             if copied < len {
                 return if done == 0 { Err(Errno::EFAULT.into()) } else { Ok(done) };

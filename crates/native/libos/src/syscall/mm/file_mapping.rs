@@ -6,7 +6,7 @@ use crate::ids::Ino;
 use crate::mm::ranges::Split;
 use crate::syscall::context::SyscallContext;
 use crate::task::signal::SIGXFSZ;
-use crate::vma::{Backing, SharedObject, page_align_up};
+use crate::vma::{Backing, page_align_up};
 use alloc::vec;
 use core::ops::Range;
 use linux_raw_sys::general::RLIMIT_FSIZE;
@@ -14,7 +14,7 @@ use linux_raw_sys::general::RLIMIT_FSIZE;
 impl SyscallContext<'_> {
     /// Returns the object that backs shared mappings of a file.
     pub(crate) fn file_object(&mut self, ino: Ino) -> Result<SharedMemoryId, Errno> {
-        self.os.share_file(ino, self.backend)
+        self.os.fs.share_file(ino, self.backend)
     }
 
     /// Returns how many bytes `RLIMIT_FSIZE` allows after `offset`. If none, raises `SIGXFSZ` and fails.
@@ -27,18 +27,10 @@ impl SyscallContext<'_> {
         Ok(space_left)
     }
 
-    /// Creates an anonymous shared object.
-    pub(crate) fn new_object(&mut self, len: u64) -> Result<SharedMemoryId, Errno> {
-        let object = self.os.object_usage.allocate_id(&self.os.objects);
-        self.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
-        self.os.objects.insert(object, SharedObject { is_file: false, len });
-        Ok(object)
-    }
-
     /// Fails if the start of a file on a volume is not in memory yet.
     pub(super) fn is_elf_file(&mut self, ino: Ino) -> Result<bool, Errno> {
         let mut magic = [0; 4];
-        match self.os.read_file(ino, 0, &mut magic, self.backend) {
+        match self.os.fs.read_file(ino, 0, &mut magic, self.backend) {
             Err(Errno::WAIT_FOR_DISK) => Err(Errno::WAIT_FOR_DISK),
             result => Ok(result.is_ok() && magic == object::elf::ELFMAG),
         }
@@ -46,8 +38,7 @@ impl SyscallContext<'_> {
 
     /// Returns a free address for the first `len` bytes of an ELF file. Fails with `ENOMEM`.
     pub(crate) fn library_address(&mut self, ino: Ino, len: u64) -> Result<u64, Errno> {
-        let space = self.os.spaces.get(&self.space).ok_or(Errno::ESRCH)?;
-        self.os.libraries.choose(space, ino, len).ok_or(Errno::ENOMEM)
+        self.os.memory.choose_library_address(self.space, ino, len)
     }
 
     /// Lets the backend examine `range`, which lies in one mapping, if it is code from an ELF file.
@@ -61,7 +52,7 @@ impl SyscallContext<'_> {
             return Ok(());
         };
         let read_file = &mut |backend: &mut dyn Backend, offset, to: &mut [u8]| {
-            self.os.read_file(ino, offset, to, backend).unwrap_or(0)
+            self.os.fs.read_file(ino, offset, to, backend).unwrap_or(0)
         };
         self.backend.prepare_elf_code(self.space, range, offset, read_file).map_err(|_| Errno::ENOMEM)
     }
@@ -75,8 +66,8 @@ impl SyscallContext<'_> {
     fn copy_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
         const CHUNK_BYTES: usize = 64 << 10;
         let is_elf = self.is_elf_file(ino)?;
-        let image = self.os.vfs.image.clone();
-        if let Ok(contents) = self.os.memory_file(ino)
+        let image = self.os.fs.vfs().image.clone();
+        if let Ok(contents) = self.os.fs.memory_file(ino)
             && is_elf
             && contents.pages.is_empty()
             && offset < contents.image.len() as u64
@@ -92,7 +83,7 @@ impl SyscallContext<'_> {
         let mut done = 0;
         while done < len {
             let chunk = buffer.len().min((len - done) as usize);
-            let read = self.os.read_file(ino, offset + done, &mut buffer[..chunk], self.backend)?;
+            let read = self.os.fs.read_file(ino, offset + done, &mut buffer[..chunk], self.backend)?;
             if read == 0 {
                 break;
             }

@@ -63,12 +63,19 @@ pub(super) fn page_range(addr: u64, len: u64, overflow: Errno) -> Result<Range<u
 impl SyscallContext<'_> {
     /// Installs a mapping in the caller's address space, replacing any that overlap.
     pub(crate) fn install_vma(&mut self, start: u64, len: u64, vma: Vma) -> Result<(), Errno> {
-        self.os.install_vma(self.space, start..start + len, vma, self.backend)
+        self.os.memory.install_vma(
+            &mut self.os.context,
+            &mut self.os.fs,
+            self.space,
+            start..start + len,
+            vma,
+            self.backend,
+        )
     }
 
     pub(crate) fn unmap(&mut self, start: u64, len: u64) -> Result<(), Errno> {
         self.address_space().check_unsealed(start..start + len)?;
-        self.os.unmap(self.space, start..start + len, self.backend)
+        self.os.memory.unmap(&mut self.os.context, &mut self.os.fs, self.space, start..start + len, self.backend)
     }
 
     /// Returns `hint` if the range there is free, or else the highest free range.
@@ -148,7 +155,7 @@ impl SyscallContext<'_> {
         if let Some((ino, _)) = vma.file {
             is_elf = !is_shared && self.is_elf_file(ino)?;
             if is_elf || vma.protection.execute {
-                self.os.pin_file(ino, self.backend)?;
+                self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
             }
             if is_elf && offset == 0 && addr == 0 && !flags.contains(MapFlags::MAP_32BIT) {
                 start = self.library_address(ino, len)?;
@@ -156,7 +163,7 @@ impl SyscallContext<'_> {
         }
         vma.backing = match (is_shared, vma.file) {
             (true, Some((ino, _))) => Backing::Shared(self.file_object(ino)?, offset),
-            (true, None) => Backing::Shared(self.new_object(len)?, 0),
+            (true, None) => Backing::Shared(self.os.fs.create_object(len, self.backend)?, 0),
             (false, Some((ino, _))) if !vma.protection.execute && !is_elf => {
                 self.file_object(ino).map_or(Backing::Private, |object| Backing::CopyOnWrite(object, offset))
             }
@@ -193,11 +200,11 @@ impl SyscallContext<'_> {
             return Err(Errno::EACCES);
         }
         let file = self.file(fd)?;
-        if vma.protection.execute && !self.os.allows_exec(crate::node::Node::Open(file)) {
+        if vma.protection.execute && !self.os.fs.allows_exec(crate::node::Node::Open(file)) {
             return Err(Errno::EPERM);
         }
         let ino = self.mapped_file(fd)?;
-        let is_sealed = ino.is_some_and(|ino| self.os.seals(ino) & SEAL_WRITES != 0);
+        let is_sealed = ino.is_some_and(|ino| self.os.fs.seals(ino) & SEAL_WRITES != 0);
         vma.file = ino.map(|ino| (ino, offset));
         vma.deny_write = is_shared && (is_sealed || !is_writable(flags));
         if writes_file && is_sealed { Err(Errno::EPERM) } else { Ok(()) }
@@ -206,10 +213,17 @@ impl SyscallContext<'_> {
     /// Installs a mapping with its initial contents.
     pub(super) fn populate(&mut self, range: Range<u64>, vma: Vma) -> Result<(), Errno> {
         let (Backing::Private | Backing::BeyondEof, Some((ino, offset))) = (vma.backing, vma.file) else {
-            return self.os.install_vma(self.space, range, vma, self.backend);
+            return self.os.memory.install_vma(
+                &mut self.os.context,
+                &mut self.os.fs,
+                self.space,
+                range,
+                vma,
+                self.backend,
+            );
         };
         let len = range.end - range.start;
-        let available = page_align_up(self.os.vfs.stat(ino)?.size.saturating_sub(offset)).min(len);
+        let available = page_align_up(self.os.fs.vfs().stat(ino)?.size.saturating_sub(offset)).min(len);
         if available > 0 {
             self.install_vma(range.start, available, Vma { backing: Backing::Private, ..vma })?;
             self.load_file(ino, offset, range.start, available)?;
@@ -224,7 +238,7 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_munmap(&mut self, addr: u64, len: u64) -> SyscallResult {
         if len >= MEASURED_UNMAP_BYTES
             && self.address_space().vmas.get(addr).is_some_and(|(_, vma)| vma.is_data())
-            && self.os.memory.releases.take(self.os.now)
+            && self.os.memory.may_measure_for_release(&self.os.context)
         {
             self.measure_memory(Some(self.space))?;
         }
@@ -244,7 +258,13 @@ impl SyscallContext<'_> {
             return Err(Errno::ENOMEM.into());
         }
         space.check_unsealed(range.clone())?;
-        self.os.unmap(self.space, start..range.end.min(crate::abi::USER_ADDRESSES.end), self.backend)?;
+        self.os.memory.unmap(
+            &mut self.os.context,
+            &mut self.os.fs,
+            self.space,
+            start..range.end.min(crate::abi::USER_ADDRESSES.end),
+            self.backend,
+        )?;
         Ok(0)
     }
 
@@ -270,13 +290,13 @@ impl SyscallContext<'_> {
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
             if protection.execute {
                 for (ino, _) in vmas[..allowed].iter().filter_map(|(_, vma)| vma.file) {
-                    self.os.pin_file(ino, self.backend)?;
+                    self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
                 }
             }
             let change = MapChange::Protect { start: range.start, len: last.end - range.start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
             for (_, vma) in vmas[..allowed].iter() {
-                self.os.track_mapping(&Vma { protection, ..*vma }, self.backend);
+                self.os.fs.track_mapping(&Vma { protection, ..*vma }, self.backend);
             }
             self.address_space().update(range.start..last.end, |vma| flags.apply_to(vma));
             if protection.execute {
@@ -461,7 +481,7 @@ impl SyscallContext<'_> {
         }
         // Stores cannot be observed, so a file that can be written counts as modified.
         for ino in vmas.iter().filter_map(Vma::written_file) {
-            self.os.vfs.touch(ino, self.os.wall_clock());
+            self.os.fs.touch(&self.os.context, ino);
         }
         let files = vmas.iter().filter(|vma| vma.is_shared()).filter_map(|vma| Some(vma.file?.0));
         let mut on_volumes = files.filter(|&ino| volume_of(ino).is_some() && flags.contains(SyncFlags::MS_SYNC));

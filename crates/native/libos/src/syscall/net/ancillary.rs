@@ -158,7 +158,7 @@ impl SyscallContext<'_> {
         if len > MAX_CONTROL_BYTES {
             return Err(Errno::ENOBUFS);
         }
-        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        let &Socket { family, kind, .. } = self.os.network.socket(id)?;
         let is_ip_datagram = kind == SOCK_DGRAM && matches!(family, AF_INET | AF_INET6);
         let mut rest = &self.read(addr, len as usize)?[..];
         while let Ok(header) = decode::<ControlHeader>(rest) {
@@ -225,11 +225,11 @@ impl SyscallContext<'_> {
                 caller.require(capability)?;
             }
         }
-        self.os.processes.get(&claimed.pid).map(|_| claimed).ok_or(Errno::ESRCH)
+        self.os.tasks.process(claimed.pid).map(|_| claimed).ok_or(Errno::ESRCH)
     }
 
     fn check_source(&self, ip: Ip) -> Result<Option<Ip>, Errno> {
-        match self.os.is_local_address(ip) {
+        match self.os.network.is_local_address(&self.os.context, ip) {
             true => Ok((!ip.is_any()).then_some(ip)),
             false => Err(if ip.is_v4() { Errno::ENETUNREACH } else { Errno::EINVAL }),
         }
@@ -237,7 +237,7 @@ impl SyscallContext<'_> {
 
     /// Adds the control messages that a socket's options ask for.
     pub(super) fn describe_message(&self, id: SocketId, envelope: &Envelope, control: &mut ControlBuffer) {
-        let Ok(socket) = self.os.socket(id) else { return };
+        let Ok(socket) = self.os.network.socket(id) else { return };
         let is_on = |level, name| socket.options.is_on(level, name);
         // End of file has no time of arrival.
         if socket.kind != SOCK_STREAM && envelope.time_ns != 0 {
@@ -259,17 +259,24 @@ impl SyscallContext<'_> {
                 control.add(SOL_SOCKET, SCM_CREDENTIALS, &Ucred { pid, ..envelope.credentials });
             }
         } else if matches!(envelope.from, Address::Inet(..)) {
-            let local = match self.os.is_group_address(envelope.to) {
-                true => {
-                    self.os.interfaces().find(|it| it.index == envelope.interface).and_then(|it| Some(it.address?.0))
-                }
+            let local = match self.os.network.is_group_address(envelope.to) {
+                true => self
+                    .os
+                    .network
+                    .interfaces()
+                    .find(|it| it.index == envelope.interface)
+                    .and_then(|it| Some(it.address?.0)),
                 false => envelope.to.as_v4(),
             };
             control.add_ip_header(socket, envelope, local.unwrap_or_default());
         } else if is_on(SOL_TCP, TCP_INQ) {
             // A pending end of file counts as one byte.
-            let is_readable = self.os.socket_ready(id).0 & linux_raw_sys::general::POLLIN != 0;
-            control.add(SOL_TCP, TCP_CM_INQ, &(self.os.socket_readable_bytes(id) as i32).max(is_readable.into()));
+            let is_readable = self.os.network.socket_ready(id).0 & linux_raw_sys::general::POLLIN != 0;
+            control.add(
+                SOL_TCP,
+                TCP_CM_INQ,
+                &(self.os.network.socket_readable_bytes(id) as i32).max(is_readable.into()),
+            );
         }
     }
 

@@ -52,8 +52,8 @@ impl SyscallContext<'_> {
     pub(crate) fn socket_ioctl(&mut self, id: SocketId, request: u32, arg: u64) -> SyscallResult {
         match request {
             // For a socket, its name is `SIOCOUTQ`.
-            TIOCOUTQ => self.write_value(arg, &(self.os.socket_unsent_bytes(id)? as i32))?,
-            SIOCATMARK if self.os.socket(id)?.kind == SOCK_STREAM => self.write_value(arg, &0i32)?,
+            TIOCOUTQ => self.write_value(arg, &(self.os.network.socket_unsent_bytes(id)? as i32))?,
+            SIOCATMARK if self.os.network.socket(id)?.kind == SOCK_STREAM => self.write_value(arg, &0i32)?,
             SIOCATMARK => return Err(Errno::ENOTTY.into()),
             SIOCGIFCONF => self.list_interfaces(arg)?,
             SIOCGIFNAME | SIOCGIFINDEX | SIOCGIFFLAGS | SIOCGIFADDR | SIOCGIFDSTADDR | SIOCGIFBRDADDR
@@ -76,7 +76,7 @@ impl SyscallContext<'_> {
             SIOCGIFNAME => given.value.starts_with(interface.index.as_bytes()),
             _ => given.name.starts_with(interface.name),
         };
-        let interface = self.os.interfaces().find(is_meant).ok_or(Errno::ENODEV)?;
+        let interface = self.os.network.interfaces().find(is_meant).ok_or(Errno::ENODEV)?;
         let address = interface.address.ok_or(Errno::EADDRNOTAVAIL);
         let value = match request {
             SIOCGIFNAME | SIOCGIFINDEX => interface.index.as_bytes(),
@@ -99,7 +99,7 @@ impl SyscallContext<'_> {
     fn list_interfaces(&mut self, addr: u64) -> Result<(), Errno> {
         let list: InterfaceList = self.read_value(addr)?;
         let describe = |it: Interface| Some(InterfaceRequest::new(&it, &socket_address(it.address?.0)));
-        let mut entries: Vec<_> = self.os.interfaces().filter_map(describe).collect();
+        let mut entries: Vec<_> = self.os.network.interfaces().filter_map(describe).collect();
         if list.buffer != 0 {
             entries.truncate(list.len.max(0) as usize / size_of::<InterfaceRequest>());
             self.write_value(list.buffer, &entries[..])?;

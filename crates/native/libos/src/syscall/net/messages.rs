@@ -104,13 +104,13 @@ impl SyscallContext<'_> {
             return Ok(());
         }
         let bytes = self.read_sockaddr(header.name, header.name_len)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         match (socket.family, socket.kind) {
             (AF_UNIX, SOCK_STREAM) if socket.state == SocketState::Connected => return Err(Errno::EISCONN),
             (AF_UNIX, SOCK_STREAM) => return Err(Errno::EOPNOTSUPP),
             (family, SOCK_DGRAM) => match Address::parse(&bytes, family)? {
                 Address::Unix(name) => {
-                    self.os.socket_mut(id)?.take_own_send_error().map_or(Ok(()), Err)?;
+                    self.os.network.socket_mut(id)?.take_own_send_error().map_or(Ok(()), Err)?;
                     options.receiver = Some(self.find_unix_socket(&name)?);
                 }
                 Address::None if family != AF_UNIX => {}
@@ -127,11 +127,11 @@ impl SyscallContext<'_> {
     }
 
     fn send(&mut self, id: SocketId, header: &MessageHeader, iovecs: IoVecs, flags: u32) -> SyscallResult {
-        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        let &Socket { family, kind, .. } = self.os.network.socket(id)?;
         match kind {
             SOCK_SEQPACKET => {
                 self.read_sockaddr(header.name, if header.name == 0 { 0 } else { header.name_len })?;
-                let socket = self.os.socket_mut(id)?;
+                let socket = self.os.network.socket_mut(id)?;
                 let unconnected = (socket.state != SocketState::Connected).then_some(Errno::ENOTCONN);
                 let urgent = (flags & MSG_OOB != 0).then_some(Errno::EOPNOTSUPP);
                 socket.error.take().or(unconnected).or(urgent).map_or(Ok(()), Err)?;
@@ -157,8 +157,9 @@ impl SyscallContext<'_> {
             _ => self.accessible_buffers(&iovecs, MAX_MESSAGE_BYTES, false)?,
         };
         loop {
-            let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
-            let sent = match self.os.send_message(id, &bytes, &options) {
+            let bytes =
+                self.gather(&slice_iovecs(&iovecs, done, self.os.network.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
+            let sent = match self.os.network.send_message(&mut self.os.context, &self.os.tasks, id, &bytes, &options) {
                 Ok(Some(sent)) => sent,
                 Ok(None) => break,
                 Err(_) if done > 0 => return Ok(done),
@@ -179,7 +180,7 @@ impl SyscallContext<'_> {
             // The stream may have more space, and then signals none.
             options = SendOptions::default();
         }
-        self.os.files.signal_owners.await_space(WaitKey::Socket(id));
+        self.os.fs.await_space(WaitKey::Socket(id));
         if self.must_return(flags, done) {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
@@ -190,7 +191,7 @@ impl SyscallContext<'_> {
     /// Returns the error that ends a wait for space in a UNIX stream. Unlike a new send, the wait reports a reset, and
     /// raises no `SIGPIPE`.
     pub(crate) fn take_error_after_wait(&mut self, id: SocketId) -> Option<Errno> {
-        let socket = self.is_retry().then(|| self.os.socket_mut(id).ok())??;
+        let socket = self.is_retry().then(|| self.os.network.socket_mut(id).ok())??;
         if (socket.family, socket.kind) != (AF_UNIX, SOCK_STREAM) {
             return None;
         }
@@ -212,9 +213,9 @@ impl SyscallContext<'_> {
         len_addr: u64,
     ) -> SyscallResult {
         let (id, flags) = self.socket_with_flags(fd, flags)?;
-        let family = self.os.socket(id)?.family;
+        let family = self.os.network.socket(id)?.family;
         let received = self.receive(id, single_buffer(addr, len.min(MAX_RW_COUNT)), flags)?;
-        self.os.discard_rights(received.rights);
+        self.os.close_rights(received.rights);
         if name != 0 {
             self.write_sender(&received.envelope.from, family, name, len_addr)?;
         }
@@ -232,7 +233,7 @@ impl SyscallContext<'_> {
 
     fn receive_with_header(&mut self, id: SocketId, addr: u64, flags: u32) -> SyscallResult {
         let (header, iovecs) = self.read_header(addr)?;
-        let family = self.os.socket(id)?.family;
+        let family = self.os.network.socket(id)?.family;
         self.page_in_result(addr, size_of::<MessageHeader>() as u64)?;
         self.page_in_result(header.name, PAGE)?;
         self.page_in_result(header.control, header.control_len.min(MAX_MESSAGE_BYTES))?;
@@ -242,7 +243,7 @@ impl SyscallContext<'_> {
             Some(error) => control.add_error(family, error),
             None => self.describe_message(id, &envelope, &mut control),
         }
-        let files = self.os.take_files(rights);
+        let files = self.os.network.take_files(rights);
         self.install_rights(files, flags & MSG_CMSG_CLOEXEC != 0, &mut control);
         if header.name != 0 {
             self.write_sender(&envelope.from, family, header.name, addr + offset_of!(MessageHeader, name_len) as u64)?;
@@ -259,12 +260,12 @@ impl SyscallContext<'_> {
 
     /// Returns whether a blocking read of `max` bytes must wait because of `SO_RCVLOWAT`.
     pub(crate) fn is_below_low_water(&mut self, id: SocketId, max: usize) -> bool {
-        let low_water = self.os.socket(id).map_or(0, |socket| socket.options.low_water());
-        self.os.is_short_of(id, low_water.min(max)) && !self.must_return(0, 1)
+        let low_water = self.os.network.socket(id).map_or(0, |socket| socket.options.low_water());
+        self.os.network.is_short_of(id, low_water.min(max)) && !self.must_return(0, 1)
     }
 
     fn receive(&mut self, id: SocketId, iovecs: IoVecs, flags: u32) -> Result<Received, SyscallExit> {
-        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        let &Socket { family, kind, .. } = self.os.network.socket(id)?;
         // There is never urgent data.
         match (family, kind) {
             (_, SOCK_STREAM) if flags & MSG_OOB != 0 => return Err(Errno::EINVAL.into()),
@@ -274,15 +275,17 @@ impl SyscallContext<'_> {
             _ => {}
         }
         // The syscall could not start again after it has taken the message.
-        if self.os.disks.paging.is_active()
+        if self.os.fs.has_paged_files()
             && self.accessible_buffers(&iovecs, MAX_MESSAGE_BYTES, true) == Err(Errno::WAIT_FOR_DISK)
         {
             return Err(SyscallExit::WaitForDisk);
         }
-        let Some(mut message) = self.os.receive_message(id, usize::MAX, flags & MSG_PEEK != 0)? else {
+        let Some(mut message) =
+            self.os.network.receive_message(&mut self.os.context, id, usize::MAX, flags & MSG_PEEK != 0)?
+        else {
             return match self.must_return(flags, 0) {
                 true => Err(Errno::EAGAIN.into()),
-                false if self.os.socket(id)?.is_read_shut => Ok(Received::default()),
+                false if self.os.network.socket(id)?.is_read_shut => Ok(Received::default()),
                 false => Err(self.wait_to_receive(id)),
             };
         };
@@ -290,7 +293,7 @@ impl SyscallContext<'_> {
         let copied = full_len.min(total_len(&iovecs));
         let buffers = self.accessible_buffers(&iovecs, copied, true);
         if let Err(errno) = buffers.and_then(|buffers| self.scatter(&buffers, message.bytes.make_contiguous())) {
-            self.os.discard_rights(message.rights);
+            self.os.close_rights(message.rights);
             return Err(errno.into());
         }
         let len = if flags & MSG_TRUNC != 0 { full_len } else { copied };
@@ -305,7 +308,7 @@ impl SyscallContext<'_> {
 
     /// Reads the error queue, which never blocks.
     fn receive_error(&mut self, id: SocketId, iovecs: &IoVecs) -> Result<Received, Errno> {
-        let error = self.os.socket_mut(id)?.take_queued_error().ok_or(Errno::EAGAIN)?;
+        let error = self.os.network.socket_mut(id)?.take_queued_error().ok_or(Errno::EAGAIN)?;
         let len = total_len(iovecs).min(error.bytes.len() as u64);
         let buffers = self.accessible_buffers(iovecs, len, true)?;
         self.scatter(&buffers, &error.bytes)?;
@@ -332,7 +335,7 @@ impl SyscallContext<'_> {
             Ok(usable) => usable,
             Err(Errno::WAIT_FOR_DISK) => return Err(SyscallExit::WaitForDisk),
             // A bad buffer is no error while there is no data to copy.
-            Err(_) if self.os.socket_readable_bytes(id) == 0 => IoVecs::new(),
+            Err(_) if self.os.network.socket_readable_bytes(id) == 0 => IoVecs::new(),
             Err(errno) => return Err(errno.into()),
         };
         let total = total_len(&iovecs);
@@ -340,7 +343,7 @@ impl SyscallContext<'_> {
         let waits_for_all = flags & MSG_WAITALL != 0;
         let is_short = match (waits_for_all, peek) {
             _ if flags & MSG_DONTWAIT != 0 => false,
-            (true, true) => is_tcp && self.os.is_short_of(id, total as usize) && !self.must_return(flags, 1),
+            (true, true) => is_tcp && self.os.network.is_short_of(id, total as usize) && !self.must_return(flags, 1),
             (true, false) => false,
             (false, _) => self.is_below_low_water(id, total as usize),
         };
@@ -349,16 +352,22 @@ impl SyscallContext<'_> {
         }
         loop {
             // After some data, TCP keeps an error for the next call, and a UNIX socket discards it.
-            if received.len > 0 && self.os.socket(id)?.error.is_some() && self.os.socket_readable_bytes(id) == 0 {
-                self.os.socket_mut(id)?.error.take_if(|_| !is_tcp);
+            if received.len > 0
+                && self.os.network.socket(id)?.error.is_some()
+                && self.os.network.socket_readable_bytes(id) == 0
+            {
+                self.os.network.socket_mut(id)?.error.take_if(|_| !is_tcp);
                 return Ok(received);
             }
             let max = total.saturating_sub(received.len).min(MAX_MESSAGE_BYTES);
-            let Some(mut message) = self.os.receive_message(id, max as usize, peek)? else { break };
+            let Some(mut message) = self.os.network.receive_message(&mut self.os.context, id, max as usize, peek)?
+            else {
+                break;
+            };
             let len = message.bytes.len() as u64;
             let bytes = message.bytes.make_contiguous();
             if !discards && let Err(errno) = self.scatter(&slice_iovecs(&iovecs, received.len, len), bytes) {
-                self.os.discard_rights(message.rights);
+                self.os.close_rights(message.rights);
                 return Err(errno.into());
             }
             if len == 0 && received.len > 0 {
@@ -393,15 +402,15 @@ impl SyscallContext<'_> {
         let (id, flags) = self.socket_with_flags(fd, flags)?;
         // An error may remain from the previous batch, and comes before any data.
         if flags & MSG_ERRQUEUE == 0 && !self.is_retry() {
-            self.os.socket_mut(id)?.error.take().map_or(Ok(()), Err)?;
+            self.os.network.socket_mut(id)?.error.take().map_or(Ok(()), Err)?;
         }
         let received = self.transfer_batch(addr, count.min(UIO_MAXIOV), |context, at, index| {
             let flags = if index > 0 && flags & MSG_WAITFORONE != 0 { flags | MSG_DONTWAIT } else { flags };
             match context.receive_with_header(id, at, flags) {
                 // As on Linux, the time limit is checked only after a message.
-                Ok(len) => Ok((len, deadline.is_some_and(|deadline| deadline <= context.os.now))),
+                Ok(len) => Ok((len, deadline.is_some_and(|deadline| deadline <= context.os.context.now))),
                 Err(SyscallExit::Error(errno)) if index > 0 && errno != Errno::EAGAIN => {
-                    context.os.socket_mut(id)?.error = Some(errno);
+                    context.os.network.socket_mut(id)?.error = Some(errno);
                     Err(errno.into())
                 }
                 Err(exit) => Err(exit),
@@ -410,7 +419,7 @@ impl SyscallContext<'_> {
         if let Some(deadline) = deadline
             && received > 0
         {
-            self.write_value(timeout, &Timespec::from_ns(deadline.0.saturating_sub(self.os.now.0)))?;
+            self.write_value(timeout, &Timespec::from_ns(deadline.0.saturating_sub(self.os.context.now.0)))?;
         }
         Ok(received)
     }

@@ -84,7 +84,7 @@ impl SyscallContext<'_> {
         if request.interface != 0 || request.local == [0; 4] {
             return request.interface;
         }
-        self.os.interface_with(Ip::v4(request.local)).unwrap_or(UNKNOWN_INTERFACE)
+        self.os.network.interface_with(&self.os.context, Ip::v4(request.local)).unwrap_or(UNKNOWN_INTERFACE)
     }
 
     pub(super) fn set_membership_option(
@@ -100,7 +100,7 @@ impl SyscallContext<'_> {
         let mut change = if is_join { MembershipChange::Join } else { MembershipChange::Leave };
         let group = match name {
             IP_ADD_MEMBERSHIP | IP_DROP_MEMBERSHIP | IPV6_ADD_MEMBERSHIP | IPV6_DROP_MEMBERSHIP
-                if self.os.socket(id)?.kind == SOCK_STREAM =>
+                if self.os.network.socket(id)?.kind == SOCK_STREAM =>
             {
                 return Err(Errno::EPROTO);
             }
@@ -130,12 +130,12 @@ impl SyscallContext<'_> {
                 Group { interface: request.interface, ip: decode_address(level, &request.group)? }
             }
         };
-        self.os.change_membership(id, group, change)
+        self.os.network.change_membership(&mut self.os.context, id, group, change)
     }
 
     /// Sets `IP_MULTICAST_IF` from an `in_addr`, an `ip_mreq` or an `ip_mreqn`.
     pub(super) fn set_multicast_interface(&mut self, id: SocketId, addr: u64, len: usize) -> Result<(), Errno> {
-        if self.os.socket(id)?.kind == SOCK_STREAM {
+        if self.os.network.socket(id)?.kind == SOCK_STREAM {
             return Err(Errno::EINVAL);
         }
         let bytes = self.read(addr, len.min(size_of::<Ipv4Request>()))?;
@@ -145,9 +145,9 @@ impl SyscallContext<'_> {
         };
         let interface = self.requested_interface(request);
         if interface != 0 {
-            self.os.check_interface(interface).map_err(|_| Errno::EADDRNOTAVAIL)?;
+            self.os.network.check_interface(interface).map_err(|_| Errno::EADDRNOTAVAIL)?;
         }
-        let options = &mut self.os.socket_mut(id)?.options;
+        let options = &mut self.os.network.socket_mut(id)?.options;
         options.multicast_interface = interface;
         options.multicast_source = request.local;
         Ok(())

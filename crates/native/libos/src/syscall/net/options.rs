@@ -77,13 +77,13 @@ fn icmp_filter_len(socket: &Socket, level: u32) -> Result<usize, Errno> {
 
 fn tcp_info(os: &Libos, socket: &Socket) -> TcpInfo {
     if let Transport::Tcp(id) = socket.transport
-        && let Some(tcp) = os.tcp(id)
+        && let Some(tcp) = os.network.tcp(id)
     {
-        return tcp.info(os.now.0);
+        return tcp.info(os.context.now.0);
     }
     let mss = socket.options.get(SOL_TCP, TCP_MAXSEG).unwrap_or(0) as u32;
     let mut info = TcpInfo { send_mss: mss, receive_mss: mss, ..TcpInfo::default() };
-    info.state = os.tcp_state(socket) as u8;
+    info.state = os.network.tcp_state(socket) as u8;
     if let SocketState::Listening { queue, backlog } = &socket.state {
         info.unacknowledged = queue.len() as u32;
         info.selectively_acknowledged = *backlog as u32;
@@ -110,28 +110,28 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_setsockopt(&mut self, fd: i32, level: u32, name: u32, addr: u64, len: i32) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
         let len = usize::try_from(len).map_err(|_| Errno::EINVAL)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         match (level, name) {
             _ if !has_level(socket, level) => {
                 return Err(if socket.family == AF_UNIX { Errno::EOPNOTSUPP } else { Errno::ENOPROTOOPT }.into());
             }
             (SOL_SOCKET, SO_RCVTIMEO | SO_RCVTIMEO_NEW) => {
-                self.os.socket_mut(id)?.options.receive_timeout_ns = self.read_socket_timeout(addr, len)?;
+                self.os.network.socket_mut(id)?.options.receive_timeout_ns = self.read_socket_timeout(addr, len)?;
             }
             (SOL_SOCKET, SO_SNDTIMEO | SO_SNDTIMEO_NEW) => {
-                self.os.socket_mut(id)?.options.send_timeout_ns = self.read_socket_timeout(addr, len)?;
+                self.os.network.socket_mut(id)?.options.send_timeout_ns = self.read_socket_timeout(addr, len)?;
             }
             (SOL_SOCKET, SO_LINGER) => {
                 let new: Linger = self.read_option(addr, len)?;
-                let linger = &mut self.os.socket_mut(id)?.options.linger;
+                let linger = &mut self.os.network.socket_mut(id)?.options.linger;
                 *linger = if new.is_on == 0 { Linger { is_on: 0, ..*linger } } else { Linger { is_on: 1, ..new } };
             }
             (SOL_SOCKET, SO_SNDBUFFORCE | SO_RCVBUFFORCE) => {
                 let value = self.read_option(addr, len)?;
                 self.credentials().require(CAP_NET_ADMIN)?;
                 let name = if name == SO_SNDBUFFORCE { SO_SNDBUF } else { SO_RCVBUF };
-                self.os.socket_mut(id)?.options.force_buffer(name, value);
-                self.os.apply_buffer_sizes(id);
+                self.os.network.socket_mut(id)?.options.force_buffer(name, value);
+                self.os.network.apply_buffer_sizes(&mut self.os.context, id);
             }
             (SOL_SOCKET, SO_BINDTODEVICE) => {
                 let index = self.read_device(addr, len)?;
@@ -143,7 +143,7 @@ impl SyscallContext<'_> {
             }
             (SOL_SOCKET, SO_MAX_PACING_RATE) => {
                 let rate = self.read_pacing_rate(addr, len)?;
-                self.os.set_pacing_rate(id, rate)?;
+                self.os.network.set_pacing_rate(&mut self.os.context, id, rate)?;
             }
             // This removes what was never set.
             (SOL_IP, IP_OPTIONS) if len == 0 => {}
@@ -160,7 +160,7 @@ impl SyscallContext<'_> {
             (SOL_RAW | SOL_ICMPV6, ICMP_FILTER) => {
                 let len = len.min(icmp_filter_len(socket, level)?);
                 let bytes = self.read(addr, len)?;
-                self.os.socket_mut(id)?.options.icmp_filter[..len].copy_from_slice(&bytes);
+                self.os.network.socket_mut(id)?.options.icmp_filter[..len].copy_from_slice(&bytes);
             }
             (SOL_IPV6, IPV6_CHECKSUM) if socket.icmp == Some(IcmpKind::Raw) => return Err(Errno::EINVAL.into()),
             (SOL_RAW, IPV6_CHECKSUM) if socket.family == AF_INET6 => {
@@ -189,16 +189,16 @@ impl SyscallContext<'_> {
         if name.is_empty() {
             return Ok(0);
         }
-        let interface = self.os.interfaces().find(|interface| interface.name.strip_suffix(&[0]) == Some(name));
+        let interface = self.os.network.interfaces().find(|interface| interface.name.strip_suffix(&[0]) == Some(name));
         Ok(interface.ok_or(Errno::ENODEV)?.index)
     }
 
     fn bind_to_device(&mut self, id: SocketId, index: u32) -> Result<(), Errno> {
-        if self.os.socket(id)?.options.device != 0 {
+        if self.os.network.socket(id)?.options.device != 0 {
             self.credentials().require(CAP_NET_RAW)?;
         }
-        self.os.socket_mut(id)?.options.device = index;
-        self.os.sockets.update_receiver(id);
+        self.os.network.socket_mut(id)?.options.device = index;
+        self.os.network.update_receiver(id);
         Ok(())
     }
 
@@ -223,9 +223,9 @@ impl SyscallContext<'_> {
     fn set_integer_option(&mut self, id: SocketId, level: u32, name: u32, value: i32) -> Result<(), Errno> {
         let is_admin = self.credentials().has(CAP_NET_ADMIN);
         if (level, name) == (SOL_IPV6, IPV6_MULTICAST_IF) && value != 0 {
-            self.os.check_interface(value as u32)?;
+            self.os.network.check_interface(value as u32)?;
         }
-        let socket = self.os.socket_mut(id)?;
+        let socket = self.os.network.socket_mut(id)?;
         match (level, name) {
             (SOL_IPV6, IPV6_MULTICAST_IF) if socket.kind == SOCK_STREAM => return Err(Errno::ENOPROTOOPT),
             (SOL_SOCKET, SO_MARK) if !is_admin => return Err(Errno::EPERM),
@@ -238,17 +238,17 @@ impl SyscallContext<'_> {
         }
         match (level, name) {
             (SOL_IP, IP_RECVERR) | (SOL_IPV6, IPV6_RECVERR) if value == 0 => socket.error_queue.clear(),
-            (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
-            (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
-            (SOL_SOCKET, SO_SNDBUF | SO_RCVBUF) => self.os.apply_buffer_sizes(id),
-            _ => self.os.apply_tcp_options(id),
+            (SOL_UDP, UDP_CORK) if value == 0 => self.os.network.uncork(&mut self.os.context, id)?,
+            (SOL_SOCKET, SO_RCVLOWAT) => self.os.context.notify(WaitKey::Socket(id), self.os.network.socket_ready(id)),
+            (SOL_SOCKET, SO_SNDBUF | SO_RCVBUF) => self.os.network.apply_buffer_sizes(&mut self.os.context, id),
+            _ => self.os.network.apply_tcp_options(&mut self.os.context, id),
         }
         Ok(())
     }
 
     pub(crate) fn sys_getsockopt(&mut self, fd: i32, level: u32, name: u32, addr: u64, len_addr: u64) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         if !has_level(socket, level) {
             let is_unknown = matches!(socket.family, AF_INET6 | AF_NETLINK);
             return Err(if is_unknown { Errno::ENOPROTOOPT } else { Errno::EOPNOTSUPP }.into());
@@ -266,7 +266,7 @@ impl SyscallContext<'_> {
     }
 
     fn encode_option(&mut self, id: SocketId, level: u32, name: u32, capacity: usize) -> Result<Vec<u8>, Errno> {
-        let socket = self.os.socket_mut(id)?;
+        let socket = self.os.network.socket_mut(id)?;
         let timeout = |ns: Option<u64>| Ok(Timeval::from_ns(ns.unwrap_or(0)).as_bytes().to_vec());
         let integer = match (level, name) {
             (SOL_SOCKET, SO_TYPE) if socket.icmp == Some(IcmpKind::Raw) => SOCK_RAW,
@@ -285,9 +285,10 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_INCOMING_NAPI_ID) => 0,
             (SOL_IP, IP_MTU) | (SOL_IPV6, IPV6_MTU) => {
                 let Address::Inet(ip, _) = socket.remote else { return Err(Errno::ENOTCONN) };
-                let routes = if ip.is_loopback() { None } else { self.os.routes() };
-                let mtu =
-                    routes.map_or(self.os.interface_to(ip).mtu, |routes| routes.path_mtu(ip, self.os.now.0) as u32);
+                let routes = if ip.is_loopback() { None } else { self.os.network.routes() };
+                let mtu = routes.map_or(self.os.network.interface_to(ip).mtu, |routes| {
+                    routes.path_mtu(ip, self.os.context.now.0) as u32
+                });
                 mtu.min(if ip.is_v4() { u16::MAX.into() } else { u32::MAX })
             }
             (SOL_SOCKET, SO_PEERCRED) => {
@@ -316,7 +317,7 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_BINDTODEVICE) if capacity < IFNAMSIZ as usize => return Err(Errno::EINVAL),
             (SOL_SOCKET, SO_BINDTODEVICE) => {
                 let index = socket.options.device;
-                let interface = self.os.interfaces().find(|interface| interface.index == index);
+                let interface = self.os.network.interfaces().find(|interface| interface.index == index);
                 return Ok(interface.ok_or(Errno::ENODEV)?.name.to_vec());
             }
             (SOL_SOCKET, SO_BINDTOIFINDEX) => socket.options.device,
@@ -329,8 +330,8 @@ impl SyscallContext<'_> {
             }
             (SOL_IP, IP_OPTIONS) => return Ok(Vec::new()),
             (SOL_TCP, TCP_CONGESTION) => return Ok(CONGESTION_CONTROL.to_vec()),
-            (SOL_TCP, TCP_INFO) => return Ok(tcp_info(self.os, self.os.socket(id)?).as_bytes().to_vec()),
-            (SOL_TCP, TCP_MAXSEG) => tcp_info(self.os, self.os.socket(id)?).send_mss,
+            (SOL_TCP, TCP_INFO) => return Ok(tcp_info(self.os, self.os.network.socket(id)?).as_bytes().to_vec()),
+            (SOL_TCP, TCP_MAXSEG) => tcp_info(self.os, self.os.network.socket(id)?).send_mss,
             _ => socket.options.get(level, name).ok_or_else(|| self.refuse_option(level, name))? as u32,
         };
         Ok(integer.as_bytes().to_vec())

@@ -54,7 +54,7 @@ impl SyscallContext<'_> {
         let mut socket = Socket::new(short_family, kind, self.credentials().uid().fs);
         socket.icmp = icmp;
         if kind == SOCK_STREAM && short_family != AF_UNIX {
-            socket.options.set_keepalive_defaults(self.os.sysctls.keepalive);
+            socket.options.set_keepalive_defaults(self.os.context.sysctls.keepalive);
         }
         Ok(socket)
     }
@@ -65,7 +65,7 @@ impl SyscallContext<'_> {
         if kind == SOCK_RAW {
             return credentials.require(CAP_NET_RAW).map(|()| IcmpKind::Raw);
         }
-        let allowed = &self.os.sysctls.ping_groups;
+        let allowed = &self.os.context.sysctls.ping_groups;
         let is_allowed = allowed.contains(&credentials.gid().effective)
             || credentials.groups().iter().any(|gid| allowed.contains(gid));
         if is_allowed { Ok(IcmpKind::Ping) } else { Err(Errno::EACCES) }
@@ -88,7 +88,7 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_socket(&mut self, family: u32, kind: u32, protocol: u32) -> SyscallResult {
         let socket = self.build_socket(family, kind, protocol)?;
-        let id = self.os.new_socket(socket)?;
+        let id = self.os.network.new_socket(socket)?;
         Ok(self.open_socket(id, kind)?)
     }
 
@@ -126,10 +126,10 @@ impl SyscallContext<'_> {
                 return Err(Errno::EOPNOTSUPP);
             }
             socket.peer_identity = Some(self.identity());
-            *id = self.os.new_socket(socket)?;
+            *id = self.os.network.new_socket(socket)?;
             fds.push(self.open_socket(*id, kind)? as i32);
         }
-        self.os.connect_pair(ids[0], ids[1]);
+        self.os.network.connect_pair(ids[0], ids[1]);
         Ok(())
     }
 
@@ -145,7 +145,9 @@ impl SyscallContext<'_> {
     /// Applies `SO_RCVTIMEO` or `SO_SNDTIMEO` to a wait. A wait with a timeout is never restarted (signal(7)).
     pub(crate) fn apply_socket_timeout(&mut self, id: SocketId, is_read: bool) -> Restart {
         // Another thread may have removed the option since the first attempt.
-        let Some(deadline) = self.task().progress.deadline.or(self.os.socket_deadline(id, is_read)) else {
+        let Some(deadline) =
+            self.task().progress.deadline.or(self.os.network.socket_deadline(&self.os.context, id, is_read))
+        else {
             return Restart::IfRequested;
         };
         self.set_wait_deadline(deadline);
@@ -166,7 +168,7 @@ impl SyscallContext<'_> {
 
     /// Messages and connections wait exclusively for space in the receiver's queue, which many sockets may share.
     pub(crate) fn enqueue_sender(&mut self, id: SocketId, receiver: Option<SocketId>) {
-        let peer = match self.os.socket(id) {
+        let peer = match self.os.network.socket(id) {
             Ok(&Socket { transport: Transport::Peer(peer), kind: SOCK_DGRAM | SOCK_SEQPACKET, .. }) => Some(peer),
             _ => None,
         };
@@ -195,7 +197,7 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_bind(&mut self, fd: i32, addr: u64, len: i32) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
         let bytes = self.read_sockaddr(addr, len)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         let is_bound = socket.local != Address::None;
         match Address::parse(&bytes, socket.family)? {
             Address::Inet(..) if socket.family == AF_INET6 && decode::<u16>(&bytes)? == AF_INET => Err(Errno::EINVAL),
@@ -209,9 +211,9 @@ impl SyscallContext<'_> {
             },
             Address::Unix(name) if name.is_empty() && is_bound => Ok(()),
             Address::Unix(path) if path.first().is_some_and(|&byte| byte != 0) => self.bind_file(id, path),
-            Address::Unix(name) if !is_bound => self.os.bind_abstract(id, &name),
+            Address::Unix(name) if !is_bound => self.os.network.bind_abstract(id, &name),
             Address::Netlink(requested) if !is_bound || socket.local == Address::Netlink(requested) => {
-                self.os.bind_netlink(id, requested).map(drop)
+                self.os.network.bind_netlink(id, requested).map(drop)
             }
             _ => Err(Errno::EINVAL),
         }?;
@@ -219,51 +221,53 @@ impl SyscallContext<'_> {
     }
 
     fn bind_inet(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
-        let is_privileged =
-            (1..self.os.sysctls.unprivileged_port_start).contains(&port) && self.os.socket(id)?.icmp.is_none();
+        let is_privileged = (1..self.os.context.sysctls.unprivileged_port_start).contains(&port)
+            && self.os.network.socket(id)?.icmp.is_none();
         if is_privileged && !self.credentials().has(CAP_NET_BIND_SERVICE) {
             return Err(Errno::EACCES);
         }
-        self.os.bind_inet(id, ip, port)
+        self.os.network.bind_inet(&self.os.context, id, ip, port)
     }
 
     fn bind_file(&mut self, id: SocketId, path: Vec<u8>) -> Result<(), Errno> {
         let directory = self.process().cwd;
-        let lookup = self.os.walk(self.pid, directory, &path, false)?;
-        let socket = self.os.socket(id)?;
+        let lookup = self.os.fs.walk(&self.os.context, &self.os.tasks, self.pid, directory, &path, false)?;
+        let socket = self.os.network.socket(id)?;
         if lookup.node.is_some() {
             return Err(Errno::EADDRINUSE);
         }
         if socket.local != Address::None {
             return Err(Errno::EINVAL);
         }
-        let ino = self.os.create_file(self.pid, &lookup, S_IFSOCK | socket.mode, InodeData::Socket)?;
-        self.os.sockets.by_inode.insert(ino, id);
+        let mode = S_IFSOCK | self.os.fs.socket_mode(id);
+        let ino =
+            self.os.fs.create_file(&mut self.os.context, &self.os.tasks, self.pid, &lookup, mode, InodeData::Socket)?;
+
         // The inode's number must not pass to another file while it leads to this socket.
-        self.os.vfs.acquire_inode(ino);
-        self.os.socket_mut(id)?.ino = Some(ino);
-        self.os.name_unix_socket(id, Address::Unix(path))
+        self.os.fs.acquire_inode(ino);
+        self.os.network.bind_inode(id, ino)?;
+        self.os.network.name_unix_socket(id, Address::Unix(path))
     }
 
     pub(super) fn find_unix_socket(&mut self, name: &[u8]) -> Result<SocketId, Errno> {
         if *name.first().ok_or(Errno::EINVAL)? == 0 {
-            return self.os.sockets.by_abstract_name.get(name).copied().ok_or(Errno::ECONNREFUSED);
+            return self.os.network.socket_named(name).ok_or(Errno::ECONNREFUSED);
         }
         let directory = self.process().cwd;
-        let lookup = self.os.walk(self.pid, directory, name, true)?;
+        let lookup = self.os.fs.walk(&self.os.context, &self.os.tasks, self.pid, directory, name, true)?;
         let node = lookup.existing_node()?;
-        if lookup.must_be_directory && !self.os.is_directory(node) {
+        if lookup.must_be_directory && !self.os.fs.is_directory(node) {
             return Err(Errno::ENOTDIR);
         }
         let Node::File(ino, _) = node else { return Err(Errno::ECONNREFUSED) };
-        self.os.check_permission(self.pid, ino, W_OK)?;
-        self.os.sockets.by_inode.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
+        self.os.fs.check_permission(&self.os.tasks, self.pid, ino, W_OK)?;
+        self.os.network.socket_at(ino).ok_or(Errno::ECONNREFUSED)
     }
 
     pub(crate) fn sys_listen(&mut self, fd: i32, backlog: u32) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
         let caller = self.identity();
-        self.os.listen(id, backlog as usize, caller)?;
+        self.os.network.listen(&mut self.os.context, id, backlog as usize, caller)?;
         Ok(0)
     }
 
@@ -278,38 +282,41 @@ impl SyscallContext<'_> {
         let (id, is_blocking) = self.socket_of(fd)?;
         // If no descriptor is free, the connection must stay in the queue.
         self.lowest_free_fd(0)?;
-        let Some(accepted) = self.os.accept(id)? else {
+        let Some(accepted) = self.os.network.accept(&mut self.os.context, id)? else {
             return Err(match is_blocking && !self.task().progress.timed_out {
                 false => Errno::EAGAIN.into(),
-                true if self.os.socket(id)?.is_read_shut => Errno::EINVAL.into(),
+                true if self.os.network.socket(id)?.is_read_shut => Errno::EINVAL.into(),
                 true => self.wait_to_receive(id),
             });
         };
         if addr != 0 {
-            let socket = self.os.socket(accepted)?;
+            let socket = self.os.network.socket(accepted)?;
             let remote = socket.remote.encode(socket.family);
-            self.write_sockaddr(&remote, addr, len_addr).inspect_err(|_| self.os.close_socket(accepted))?;
+            self.write_sockaddr(&remote, addr, len_addr)
+                .inspect_err(|_| self.os.network.close_socket(&mut self.os.context, accepted))?;
         }
         Ok(self.open_socket(accepted, flags)?)
     }
 
     pub(crate) fn sys_connect(&mut self, fd: i32, addr: u64, len: i32) -> SyscallResult {
         let (id, is_blocking) = self.socket_of(fd)?;
-        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        let &Socket { family, kind, .. } = self.os.network.socket(id)?;
         let may_wait = is_blocking && !self.task().progress.timed_out;
         match (Address::parse(&self.read_sockaddr(addr, len)?, family)?, family, kind) {
-            (_, AF_NETLINK, _) => self.os.bind_netlink(id, 0).map(drop)?,
+            (_, AF_NETLINK, _) => self.os.network.bind_netlink(id, 0).map(drop)?,
             (Address::Unix(name), _, SOCK_DGRAM) => {
                 let peer = self.find_unix_socket(&name)?;
-                self.os.connect_unix_datagram(id, Some(peer))?;
+                self.os.network.connect_unix_datagram(&mut self.os.context, id, Some(peer))?;
             }
             (Address::Unix(name), ..) => self.connect_unix_stream(id, &name, may_wait)?,
-            (_, AF_UNIX, SOCK_DGRAM) => self.os.connect_unix_datagram(id, None)?,
+            (_, AF_UNIX, SOCK_DGRAM) => self.os.network.connect_unix_datagram(&mut self.os.context, id, None)?,
             (_, AF_UNIX, _) => return Err(Errno::EINVAL.into()),
-            (Address::Inet(ip, port), _, SOCK_DGRAM) => self.os.connect_udp(id, Some((ip.or_loopback(), port)))?,
-            (_, _, SOCK_DGRAM) => self.os.connect_udp(id, None)?,
+            (Address::Inet(ip, port), _, SOCK_DGRAM) => {
+                self.os.network.connect_udp(&self.os.context, id, Some((ip.or_loopback(), port)))?
+            }
+            (_, _, SOCK_DGRAM) => self.os.network.connect_udp(&self.os.context, id, None)?,
             (Address::Inet(ip, port), ..) => self.connect_tcp(id, (ip.or_loopback(), port), may_wait)?,
-            _ => self.os.disconnect_tcp(id)?,
+            _ => self.os.network.disconnect_tcp(&mut self.os.context, id)?,
         }
         Ok(0)
     }
@@ -317,7 +324,7 @@ impl SyscallContext<'_> {
     fn connect_unix_stream(&mut self, id: SocketId, name: &[u8], may_wait: bool) -> Result<(), SyscallExit> {
         let listener = self.find_unix_socket(name)?;
         let caller = self.identity();
-        match self.os.connect_local(id, (listener, Address::None), caller, false)? {
+        match self.os.network.connect_local(&mut self.os.context, id, (listener, Address::None), caller, false)? {
             true => Ok(()),
             false if may_wait => Err(self.wait_to_send(id, Some(listener))),
             false => Err(Errno::EAGAIN.into()),
@@ -328,20 +335,26 @@ impl SyscallContext<'_> {
         // `done` records that an earlier attempt of this call has started the connection.
         let has_started = self.task().progress.done != 0;
         let caller = self.identity();
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         if socket.state == SocketState::Idle && socket.error.is_none() && !has_started {
-            if let Some(listener) = self.os.start_tcp(id, ip, port)?
-                && !self.os.connect_local(id, (listener, Address::Inet(ip, port)), caller, !may_wait)?
+            if let Some(listener) = self.os.network.start_tcp(&mut self.os.context, id, ip, port)?
+                && !self.os.network.connect_local(
+                    &mut self.os.context,
+                    id,
+                    (listener, Address::Inet(ip, port)),
+                    caller,
+                    !may_wait,
+                )?
             {
                 return Err(if may_wait { self.wait_to_send(id, Some(listener)) } else { Errno::EAGAIN.into() });
             }
-            self.os.socket_mut(id)?.connect_unreported = true;
+            self.os.network.socket_mut(id)?.connect_unreported = true;
             if !may_wait {
                 return Err(Errno::EINPROGRESS.into());
             }
             self.task().progress.done = 1;
         }
-        let socket = self.os.socket_mut(id)?;
+        let socket = self.os.network.socket_mut(id)?;
         Err(match socket.state {
             SocketState::Connecting if may_wait => self.wait_to_send(id, None),
             SocketState::Connecting => if has_started { Errno::EINPROGRESS } else { Errno::EALREADY }.into(),
@@ -356,20 +369,20 @@ impl SyscallContext<'_> {
         if how > SHUT_RDWR {
             return Err(Errno::EINVAL.into());
         }
-        self.os.shut_down_socket(id, how != SHUT_WR, how != SHUT_RD)?;
+        self.os.network.shut_down_socket(&mut self.os.context, id, how != SHUT_WR, how != SHUT_RD)?;
         Ok(0)
     }
 
     pub(crate) fn sys_getsockname(&mut self, fd: i32, addr: u64, len_addr: u64) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         self.write_sockaddr(&socket.local.encode(socket.family), addr, len_addr)?;
         Ok(0)
     }
 
     pub(crate) fn sys_getpeername(&mut self, fd: i32, addr: u64, len_addr: u64) -> SyscallResult {
         let (id, _) = self.socket_of(fd)?;
-        let socket = self.os.socket(id)?;
+        let socket = self.os.network.socket(id)?;
         let has_peer =
             socket.state == SocketState::Connected || socket.kind == SOCK_DGRAM && socket.remote != Address::None;
         if !has_peer || socket.is_local_tcp() && socket.is_fully_closed() {

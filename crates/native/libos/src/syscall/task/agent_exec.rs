@@ -43,7 +43,7 @@ impl SyscallContext<'_> {
 
     fn standard_stream(&mut self, fd: usize) -> Option<FileKind> {
         let fd = self.process().fds.get(fd).copied()??;
-        Some(self.os.files.get(fd.file)?.kind.clone())
+        Some(self.os.fs.file(fd.file)?.kind.clone())
     }
 
     /// Returns a shell's exit code if the program cannot start.

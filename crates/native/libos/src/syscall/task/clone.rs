@@ -137,12 +137,13 @@ impl SyscallContext<'_> {
         }
         let shares_memory = flags.contains(CloneFlags::CLONE_VM) && self.address_space().extra_users > 0;
         if shares_memory
-            || flags.contains(CloneFlags::CLONE_SIGHAND) && self.os.sharing.is_shared(Resource::SignalActions, self.pid)
+            || flags.contains(CloneFlags::CLONE_SIGHAND)
+                && self.os.tasks.sharing().is_shared(Resource::SignalActions, self.pid)
         {
             return Err(Errno::EINVAL.into());
         }
         for resource in flags.resources() {
-            self.os.sharing.unshare(resource, self.pid);
+            self.os.tasks.unshare(resource, self.pid);
         }
         Ok(0)
     }
@@ -181,15 +182,16 @@ impl SyscallContext<'_> {
         }
         self.check_clone_flags(CloneFlags::from_bits_truncate(args.flags as u32))?;
         let container = container_of(self.pid);
-        let max_tasks = self.os.config.containers[container].max_tasks;
-        let upper_bound = self.os.tasks.len() + self.os.processes.len();
-        if self.os.tasks.len().max(self.os.processes.len()) as u64 >= MAX_TASKS
-            || max_tasks.is_some_and(|max| upper_bound >= max as usize && self.os.task_count(container) >= max as usize)
+        let max_tasks = self.os.context.config.containers[container].max_tasks;
+        let upper_bound = self.os.tasks.thread_count() + self.os.tasks.processes().len();
+        if self.os.tasks.thread_count().max(self.os.tasks.processes().len()) as u64 >= MAX_TASKS
+            || max_tasks
+                .is_some_and(|max| upper_bound >= max as usize && self.os.tasks.task_count(container) >= max as usize)
             || self.is_at_task_limit()
         {
             return Err(Errno::EAGAIN.into());
         }
-        let id = self.os.allocate_pid(container);
+        let id = self.os.containers.allocate_pid(&self.os.tasks, container);
         if args.has(CloneFlags::CLONE_THREAD) {
             self.create_task(TaskId(id), self.pid, self.space, args);
         } else {
@@ -207,15 +209,16 @@ impl SyscallContext<'_> {
     fn is_at_task_limit(&mut self) -> bool {
         let own = self.credentials();
         let limit = self.process().limits.soft(RLIMIT_NPROC);
-        let processes = self.os.processes.values().filter(|process| process.credentials.uid().real == own.uid().real);
+        let processes =
+            self.os.tasks.processes().values().filter(|process| process.credentials.uid().real == own.uid().real);
         !(own.uid().real == 0 || own.has(CAP_SYS_RESOURCE) || own.has(CAP_SYS_ADMIN))
-            && (self.os.tasks.len() + self.os.processes.len()) as u64 >= limit
+            && (self.os.tasks.thread_count() + self.os.tasks.processes().len()) as u64 >= limit
             && processes.map(|process| process.tasks.len().max(1) as u64).sum::<u64>() >= limit
     }
 
     fn wait_for_vfork_child(&mut self) -> SyscallResult {
         let child = self.task().progress.done as u32;
-        if self.os.processes.get(&child).is_none_or(|child| child.exec_count > 0 || child.exit_status.is_some()) {
+        if self.os.tasks.process(child).is_none_or(|child| child.exec_count > 0 || child.exit_status.is_some()) {
             return Ok(local_id(child).into());
         }
         self.enqueue_waiter(WaitKey::VforkDone(child));
@@ -249,14 +252,16 @@ impl SyscallContext<'_> {
             let _ = self.write_value(args.parent_tid_addr, &local_id(id.0));
         }
         if args.has(CloneFlags::CLONE_CHILD_SETTID) {
-            let _ = self.os.write_memory(space, args.child_tid_addr, local_id(id.0).as_bytes(), self.backend);
+            let _ = self.os.memory.write_memory(
+                &self.os.fs,
+                space,
+                args.child_tid_addr,
+                local_id(id.0).as_bytes(),
+                self.backend,
+            );
         }
         self.backend.copy_fpstate_to(id);
-        self.os.tasks.insert(id, task);
-        if let Some(process) = self.os.processes.get_mut(&pid) {
-            _ = process.tasks.insert(id);
-        }
-        self.os.run_queue.push_back(id);
+        self.os.tasks.insert_task(task);
     }
 
     /// Creates a process and, if requested, its pidfd. Either both succeed or neither does.
@@ -264,7 +269,7 @@ impl SyscallContext<'_> {
         if !args.has(CloneFlags::CLONE_PIDFD) {
             return self.create_process(pid, args);
         }
-        let fd = self.open_pidfd(ProcessHandle { pid, started_ns: self.os.now.0 }, 0)?;
+        let fd = self.open_pidfd(ProcessHandle { pid, started_ns: self.os.context.now.0 }, 0)?;
         // The child must not inherit the pidfd.
         let entry = self.process().fds.replace(fd as usize, None);
         let result = self.write_value(args.pidfd_addr, &(fd as u32)).and_then(|()| self.create_process(pid, args));
@@ -277,11 +282,11 @@ impl SyscallContext<'_> {
 
     fn create_process(&mut self, id: u32, args: &CloneArgs) -> Result<AddressSpaceId, Errno> {
         let space = match args.has(CloneFlags::CLONE_VM) {
-            true => self.os.share_space(self.space),
-            false => self.os.fork_space(self.space, self.backend)?,
+            true => self.os.memory.share_space(self.space),
+            false => self.os.memory.fork_space(&mut self.os.context, &mut self.os.fs, self.space, self.backend)?,
         };
         let credentials = self.credentials();
-        let now_ns = self.os.now.0;
+        let now_ns = self.os.context.now.0;
         let tid = self.tid;
         let parent = self.process();
         let mut child = parent.fork(Process::new(id, space, parent.cwd, credentials, now_ns));
@@ -294,13 +299,13 @@ impl SyscallContext<'_> {
             child.reset_handlers();
         }
         for fd in child.fds.iter().flatten() {
-            self.os.files.add_ref(fd.file);
+            self.os.fs.hold_file(fd.file);
         }
-        self.os.vfs.acquire(child.cwd);
-        self.os.processes.insert(child);
-        self.os.apply_cpu_limit(id);
+        self.os.fs.acquire_node(child.cwd);
+        self.os.tasks.insert_process(child);
+        self.os.timers.apply_cpu_limit(&mut self.os.context, &mut self.os.tasks, id);
         for resource in CloneFlags::from_bits_truncate(args.flags as u32).resources() {
-            self.os.sharing.share(resource, self.pid, id);
+            self.os.tasks.share(resource, self.pid, id);
         }
         Ok(space)
     }

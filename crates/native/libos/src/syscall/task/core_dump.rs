@@ -42,7 +42,7 @@ impl SyscallContext<'_> {
     /// Ends the process because of a signal.
     pub(super) fn exit_by_signal(&mut self, signal: u32) {
         let limits = self.process().limits;
-        let max_memory = self.os.config.max_memory;
+        let max_memory = self.os.context.config.max_memory;
         let limit = limits.soft(RLIMIT_CORE).min(limits.soft(RLIMIT_FSIZE)).min(max_memory) / PAGE * PAGE;
         let mut status = signal as i32;
         if CORE_SIGNALS.contains(&signal)
@@ -60,12 +60,35 @@ impl SyscallContext<'_> {
     fn create_core_file(&mut self) -> Result<Ino, Errno> {
         let pid = self.pid;
         let cwd = self.process().cwd;
-        let old = self.os.walk_with(pid, cwd, b"core", Follow::Never, Resolve::empty())?;
-        let _ = self.os.remove(pid, &old, false);
-        self.os.reap_orphans(self.backend);
-        let lookup = self.os.walk_with(pid, cwd, b"core", Follow::Never, Resolve::empty())?;
-        let (node, _) = self.os.find_or_create(pid, &lookup, O_CREAT | O_EXCL | O_WRONLY, 0o600)?;
-        self.os.ino_of(node).ok_or(Errno::EIO)
+        let old = self.os.fs.walk_with(
+            &self.os.context,
+            &self.os.tasks,
+            pid,
+            cwd,
+            b"core",
+            Follow::Never,
+            Resolve::empty(),
+        )?;
+        let _ = self.os.fs.remove(&mut self.os.context, &self.os.tasks, pid, &old, false);
+        self.os.fs.reap_orphans(&mut self.os.context, self.backend);
+        let lookup = self.os.fs.walk_with(
+            &self.os.context,
+            &self.os.tasks,
+            pid,
+            cwd,
+            b"core",
+            Follow::Never,
+            Resolve::empty(),
+        )?;
+        let (node, _) = self.os.fs.find_or_create(
+            &mut self.os.context,
+            &self.os.tasks,
+            pid,
+            &lookup,
+            O_CREAT | O_EXCL | O_WRONLY,
+            0o600,
+        )?;
+        self.os.fs.ino_of(node).ok_or(Errno::EIO)
     }
 
     /// Describes the process and its threads. A debugger takes the first thread for the one that got the signal.
@@ -86,14 +109,14 @@ impl SyscallContext<'_> {
         let mut notes = Vec::new();
         let mut info = ProcessInfo { uid, gid, ids, name, ..ProcessInfo::default() };
         let len = (program.args.end - program.args.start).min(info.args.len() as u64 - 1);
-        let args = self.os.read_memory(self.space, program.args.start, len, self.backend);
+        let args = self.os.memory.read_memory(&self.os.fs, self.space, program.args.start, len, self.backend);
         for (to, byte) in info.args.iter_mut().zip(args) {
             *to = if byte == 0 { b' ' } else { byte };
         }
         append_note(&mut notes, NT_PRPSINFO, info.as_bytes());
         append_note(&mut notes, NT_AUXV, program.auxv.as_bytes());
         let threads = [tid].into_iter().chain(others.into_iter().filter(|&id| id != tid));
-        for task in threads.filter_map(|id| self.os.tasks.get(&id)) {
+        for task in threads.filter_map(|id| self.os.tasks.task(id)) {
             let status = ThreadStatus {
                 signal,
                 current_signal: signal,
@@ -137,15 +160,15 @@ impl SyscallContext<'_> {
         }
         let mut headers = [FileHeader::new(segments.len() as u16).as_bytes(), segments.as_bytes(), &notes].concat();
         headers.truncate(limit as usize);
-        self.os.write_file(ino, 0, &headers, self.backend)?;
+        self.os.fs.write_file(&mut self.os.context, ino, 0, &headers, self.backend)?;
         for segment in &segments[1..] {
             for done in (0..segment.file_len.min(limit.saturating_sub(segment.offset))).step_by(PAGE as usize) {
-                let page = self.os.read_memory(self.space, segment.addr + done, PAGE, self.backend);
+                let page = self.os.memory.read_memory(&self.os.fs, self.space, segment.addr + done, PAGE, self.backend);
                 if page.iter().any(|&byte| byte != 0) {
-                    self.os.write_file(ino, segment.offset + done, &page, self.backend)?;
+                    self.os.fs.write_file(&mut self.os.context, ino, segment.offset + done, &page, self.backend)?;
                 }
             }
         }
-        self.os.resize_file(ino, offset.min(limit), self.backend)
+        self.os.fs.resize_file(&mut self.os.context, ino, offset.min(limit), self.backend)
     }
 }

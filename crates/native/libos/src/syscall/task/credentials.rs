@@ -37,7 +37,7 @@ impl SyscallContext<'_> {
     ) -> SyscallResult {
         let mut new = Credentials::clone(&self.credentials());
         change(&mut new)?;
-        self.os.set_credentials(self.tid, new);
+        self.os.tasks.set_credentials(self.tid, new);
         Ok(0)
     }
 

@@ -18,12 +18,10 @@ use crate::syscall::fs::path::AtFlags;
 use crate::task::process::ProgramInfo;
 use crate::task::sharing::Resource;
 use crate::task::signal::{SIGCHLD, SIGKILL};
-use crate::task::thread::Task;
 use crate::vma::{PAGE, Vma, VmaName, page_align_up};
 use crate::wait_queue::WaitKey;
-use alloc::format;
-use alloc::vec;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use linux_raw_sys::auxvec as at;
 use linux_raw_sys::general::{AT_FDCWD, RLIMIT_STACK, S_IFREG, S_ISGID, S_ISUID, S_IXGRP, X_OK};
 use zerocopy::IntoBytes;
@@ -66,20 +64,23 @@ impl SyscallContext<'_> {
     /// Resolves `path` to a file that the process may execute.
     fn resolve_executable(&mut self, path: &[u8]) -> Result<Ino, Errno> {
         let directory = self.process().cwd;
-        let node = self.os.walk(self.pid, directory, path, true)?.existing_node()?;
+        let node =
+            self.os.fs.walk(&self.os.context, &self.os.tasks, self.pid, directory, path, true)?.existing_node()?;
         self.check_executable(node)
     }
 
     fn check_executable(&mut self, node: Node) -> Result<Ino, Errno> {
-        let errno = if self.os.link_target(node).is_some() { Errno::ELOOP } else { Errno::EACCES };
-        let ino = self.os.ino_of(node).ok_or(errno)?;
-        match self.os.vfs.get(ino)?.kind() {
-            S_IFREG if self.os.allows_exec(node) => self.os.check_permission(self.pid, ino, X_OK)?,
+        let errno = if self.os.fs.link_target(&self.os.tasks, node).is_some() { Errno::ELOOP } else { Errno::EACCES };
+        let ino = self.os.fs.ino_of(node).ok_or(errno)?;
+        match self.os.fs.vfs().get(ino)?.kind() {
+            S_IFREG if self.os.fs.allows_exec(node) => {
+                self.os.fs.check_permission(&self.os.tasks, self.pid, ino, X_OK)?
+            }
             _ => return Err(errno),
         }
         // A file without a name, such as a memfd, can be executed through the descriptor that has written it.
-        let has_writers = self.os.vfs.usage.of(ino).open_writers > 0;
-        if self.os.vfs.get(ino)?.nlink > 0 && has_writers { Err(Errno::ETXTBSY) } else { Ok(ino) }
+        let has_writers = self.os.fs.vfs().usage.of(ino).open_writers > 0;
+        if self.os.fs.vfs().get(ino)?.nlink > 0 && has_writers { Err(Errno::ETXTBSY) } else { Ok(ino) }
     }
 
     /// Finds a program in `PATH`, as a shell does.
@@ -103,7 +104,7 @@ impl SyscallContext<'_> {
     /// Returns the interpreter of a script, followed by its argument if it has one. Returns `None` for other files.
     fn read_script_line(&mut self, ino: Ino) -> Result<Option<Vec<Vec<u8>>>, Errno> {
         let mut start = [0; MAX_SCRIPT_LINE_BYTES];
-        let len = self.os.read_file(ino, 0, &mut start, self.backend)?;
+        let len = self.os.fs.read_file(ino, 0, &mut start, self.backend)?;
         let Some(text) = start[..len].strip_prefix(b"#!") else { return Ok(None) };
         let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
         let trim = |text: &[u8]| {
@@ -135,26 +136,28 @@ impl SyscallContext<'_> {
             let script = core::mem::replace(&mut script_path, interpreter);
             args = command.into_iter().chain([script]).chain(args.into_iter().skip(1)).collect();
         }
-        let elf = self.os.read_elf(ino, self.backend)?;
+        let elf = self.os.fs.read_elf(&mut self.os.context, ino, self.backend)?;
         let interpreter = elf.interpreter.as_ref().map(|path| self.resolve_executable(path)).transpose()?;
         if let Some(ino) = interpreter {
-            self.os.pin_file(ino, self.backend)?;
+            self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
         }
-        let interpreter =
-            interpreter.map(|ino| self.os.read_elf(ino, self.backend).or(Err(Errno::ELIBBAD))).transpose()?;
-        let inode = self.os.vfs.get(ino)?;
+        let interpreter = interpreter
+            .map(|ino| self.os.fs.read_elf(&mut self.os.context, ino, self.backend).or(Err(Errno::ELIBBAD)))
+            .transpose()?;
+        let inode = self.os.fs.vfs().get(ino)?;
         let privileges = FilePrivileges {
             uid: (inode.mode & S_ISUID != 0).then_some(inode.uid),
             gid: (inode.mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP).then_some(inode.gid),
             capabilities: self
                 .os
-                .vfs
+                .fs
+                .vfs()
                 .xattrs(ino)
                 .get(&b"security.capability"[..])
                 .and_then(|value| FileCapabilities::parse(value)),
         };
         // Another process could change the directories under a privileged program.
-        let is_exposed = self.os.sharing.is_shared(Resource::Directories, self.pid);
+        let is_exposed = self.os.tasks.sharing().is_shared(Resource::Directories, self.pid);
         let (credentials, is_secure) =
             self.credentials().after_exec(if is_exposed { FilePrivileges::default() } else { privileges })?;
         Ok(Program { elf, interpreter, path, args, env, credentials, is_secure })
@@ -206,8 +209,8 @@ impl SyscallContext<'_> {
         self.kill_other_threads();
         self.release_futexes(self.tid);
         self.become_leader();
-        self.os.sharing.unshare(Resource::Descriptors, self.pid);
-        self.os.sharing.unshare(Resource::SignalActions, self.pid);
+        self.os.tasks.unshare(Resource::Descriptors, self.pid);
+        self.os.tasks.unshare(Resource::SignalActions, self.pid);
         let process = self.process();
         process.reset_handlers();
         process.exec_count += 1;
@@ -218,14 +221,14 @@ impl SyscallContext<'_> {
             _ = self.close(fd as i32);
         }
         for timer in timers.into_values() {
-            self.os.delete_timer(timer);
+            self.os.timers.delete_timer(&mut self.os.context, &mut self.os.tasks, timer);
         }
-        self.os.set_credentials(self.tid, program.credentials.clone());
+        self.os.tasks.set_credentials(self.tid, program.credentials.clone());
         self.process().is_dumpable = !program.is_secure;
         let task = self.task();
         task.alt_stack = AltStack::DISABLED;
         task.set_name(program.path.rsplit(|&byte| byte == b'/').next().unwrap_or_default());
-        self.os.wake_all(WaitKey::VforkDone(self.pid));
+        self.os.context.wake_all(WaitKey::VforkDone(self.pid));
         let Ok(regs) = self.load(&program) else {
             self.exit_process(SIGKILL as i32);
             return Err(SyscallExit::NoReturn);
@@ -239,14 +242,10 @@ impl SyscallContext<'_> {
     fn become_leader(&mut self) {
         let old_tid = self.tid;
         let leader = TaskId(self.pid);
-        if old_tid != leader
-            && let Some(task) = self.os.tasks.remove(&old_tid)
-        {
-            self.os.tasks.insert(leader, Task { id: leader, ..task });
-            self.process().tasks = [leader].into();
-            self.os.run_queue.remove_task(leader);
+        if old_tid != leader {
+            self.os.tasks.make_leader(old_tid);
+            self.os.fs.end_paging_use(old_tid);
             self.tid = leader;
-            self.os.current = Some(leader);
             self.backend.copy_fpstate_to(leader);
             self.backend.switch(leader, self.space);
             self.backend.drop_task(old_tid);
@@ -254,8 +253,8 @@ impl SyscallContext<'_> {
     }
 
     fn load(&mut self, program: &Program) -> Result<Regs, Errno> {
-        self.os.update_peak_resident_size(self.pid);
-        self.space = self.os.replace_space(self.space, self.backend)?;
+        self.os.memory.update_peak_resident_size(&mut self.os.tasks, self.pid);
+        self.space = self.os.renew_space(self.space, self.backend)?;
         self.process().space = self.space;
         self.backend.switch(self.tid, self.space);
         let elf = &program.elf;
@@ -293,7 +292,7 @@ impl SyscallContext<'_> {
         ];
         let info = self.build_stack(program, auxv)?;
         let regs = Regs::at_entry(entry, info.stack);
-        self.os.processes.set_program(self.pid, info);
+        self.os.tasks.set_program(self.pid, info);
         Ok(regs)
     }
 
@@ -357,7 +356,7 @@ impl SyscallContext<'_> {
         words.extend(&auxv);
         let stack = (random.start - size_of_val(&words[..]) as u64) & !15;
         let size = self.process().limits.soft(RLIMIT_STACK).max(STACK_END - stack + MIN_STACK_BYTES);
-        self.os.grow_main_stack(self.space, size, self.backend)?;
+        self.os.memory.grow_main_stack(&mut self.os.context, &mut self.os.fs, self.space, size, self.backend)?;
         if program.elf.needs_executable_stack {
             let start = self.address_space().stack_start;
             let protection = Protection { execute: true, ..READ_WRITE };
@@ -367,7 +366,8 @@ impl SyscallContext<'_> {
         }
         self.write(random.start, &strings)?;
         self.write(stack, words.as_bytes())?;
-        let path = self.os.vfs.path_in(container_of(self.pid), program.elf.ino).unwrap_or_else(|| program.path.clone());
+        let path =
+            self.os.fs.vfs().path_in(container_of(self.pid), program.elf.ino).unwrap_or_else(|| program.path.clone());
         Ok(ProgramInfo { ino: Some(program.elf.ino), path, args, env, stack, auxv })
     }
 }

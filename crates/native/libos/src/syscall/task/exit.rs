@@ -55,8 +55,10 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_exit_group(&mut self, code: i32) -> SyscallResult {
         // The parent may ask for the peak resident size.
         if self.process().parent != 0 && self.address_space().extra_users == 0 {
-            self.os.charge(Usage::default());
-            if self.process().usage.cpu_ns >= MEASURED_EXIT_CPU_NS || self.os.memory.releases.take(self.os.now) {
+            self.os.tasks.charge(&self.os.context, Usage::default());
+            if self.process().usage.cpu_ns >= MEASURED_EXIT_CPU_NS
+                || self.os.memory.may_measure_for_release(&self.os.context)
+            {
                 self.measure_memory(Some(self.space))?;
             }
         }
@@ -74,7 +76,7 @@ impl SyscallContext<'_> {
     /// Destroys all other threads of the process.
     pub(crate) fn kill_other_threads(&mut self) {
         let own = self.tid;
-        if self.os.running_tasks().any(|task| task.id != own && self.os.process_of(task.id.0) == self.pid) {
+        if self.os.tasks.running_tasks().any(|task| task.id != own && self.os.tasks.process_of(task.id.0) == self.pid) {
             // They must not take a robust futex after its list has been read.
             self.backend.stop_other_cpus();
         }
@@ -94,7 +96,7 @@ impl SyscallContext<'_> {
                 WaitTarget::Group(group) => child.group == group,
             };
             let belongs_to_other_thread =
-                child.parent_thread != self.tid && self.os.tasks.contains_key(&child.parent_thread);
+                child.parent_thread != self.tid && self.os.tasks.has_task(child.parent_thread);
             child.parent == self.pid
                 && is_target
                 && (flags.contains(WaitFlags::__WALL)
@@ -103,8 +105,8 @@ impl SyscallContext<'_> {
                 && (child.exit_status.is_none() || flags.contains(WaitFlags::WEXITED))
         };
         let (named, all) = match target {
-            WaitTarget::Process(pid) => (self.os.processes.get(&pid), None),
-            WaitTarget::Any | WaitTarget::Group(_) => (None, Some(self.os.processes.children_of(self.pid))),
+            WaitTarget::Process(pid) => (self.os.tasks.process(pid), None),
+            WaitTarget::Any | WaitTarget::Group(_) => (None, Some(self.os.tasks.processes().children_of(self.pid))),
         };
         let mut children = named.into_iter().chain(all.into_iter().flatten()).filter(is_selected).peekable();
         children.peek().ok_or(Errno::ECHILD)?;
@@ -121,7 +123,7 @@ impl SyscallContext<'_> {
         drop(children);
         match &found {
             Some(waited) if !flags.contains(WaitFlags::WNOWAIT) => {
-                self.os.consume_child_event(self.global_id(waited.info.first_fields().0))
+                self.os.tasks.consume_child_event(self.global_id(waited.info.first_fields().0))
             }
             None if !flags.contains(WaitFlags::WNOHANG) => return Err(self.block_on(WaitKey::Child(self.pid))),
             _ => {}

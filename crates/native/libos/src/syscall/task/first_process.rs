@@ -11,24 +11,27 @@ use alloc::string::ToString;
 
 impl SyscallContext<'_> {
     fn container_config(&self) -> &ContainerConfig {
-        &self.os.config.containers[container_of(self.pid)]
+        &self.os.context.config.containers[container_of(self.pid)]
     }
 
     fn become_container_user(&mut self) -> Result<User, Errno> {
         let container = container_of(self.pid);
-        let user = self.os.lookup_user(container, &self.container_config().user.clone(), self.backend)?;
+        let user =
+            self.os.fs.lookup_user(&self.os.context, container, &self.container_config().user.clone(), self.backend)?;
         let credentials = user.credentials(self.container_config());
         self.task().credentials = credentials.clone();
         self.process().credentials = credentials;
-        self.os.containers.list[container].user = Some(user.clone());
+        self.os.containers.set_user(container, user.clone());
+        self.os.fs.set_container_owner(container, user.owner());
         Ok(user)
     }
 
     fn enter_working_directory(&mut self) -> Result<(), Errno> {
-        let directory = self.os.vfs.find_directory(container_of(self.pid), &self.container_config().working_dir)?;
-        self.os.vfs.acquire(directory);
+        let directory =
+            self.os.fs.vfs().find_directory(container_of(self.pid), &self.container_config().working_dir)?;
+        self.os.fs.acquire_node(directory);
         let old = core::mem::replace(&mut self.process().cwd, directory);
-        self.os.vfs.release(old);
+        self.os.fs.release_node(old);
         Ok(())
     }
 
@@ -71,15 +74,15 @@ impl SyscallContext<'_> {
         let errno = match self.prepare_first_program() {
             Ok(program) => {
                 let result = self.exec_program(program);
-                self.os.mark_program_loaded(container_of(self.pid));
+                self.os.containers.mark_program_loaded(&self.os.context, container_of(self.pid));
                 return Some(result.and(Err(SyscallExit::NoReturn)));
             }
             Err(Errno::WAIT_FOR_DISK) => return Some(Err(SyscallExit::WaitForDisk)),
             Err(errno) => errno,
         };
         let error = StartError::of_container(self.container_config(), errno);
-        self.os.write_notice(Some(container_of(self.pid)), &error.to_string());
-        self.os.mark_start_failed(container_of(self.pid), StartFailure::Program(errno));
+        self.os.context.write_notice(Some(container_of(self.pid)), &error.to_string());
+        self.os.containers.mark_start_failed(container_of(self.pid), StartFailure::Program(errno));
         // Use the shell's exit codes.
         self.exit_process(if errno == Errno::ENOENT { 127 } else { 126 } << 8);
         Some(Err(SyscallExit::NoReturn))

@@ -22,7 +22,7 @@ impl SyscallContext<'_> {
 
     /// Returns the process that has this global PID or thread ID, or the caller's for 0.
     fn target_process(&self, id: u32) -> Result<&Process, Errno> {
-        self.os.processes.get(&if id == 0 { self.pid } else { self.os.process_of(id) }).ok_or(Errno::ESRCH)
+        self.os.tasks.process(if id == 0 { self.pid } else { self.os.tasks.process_of(id) }).ok_or(Errno::ESRCH)
     }
 
     pub(crate) fn sys_getpgid(&mut self, pid: u32) -> SyscallResult {
@@ -50,11 +50,13 @@ impl SyscallContext<'_> {
             false if pid != self.pid => Errno::ESRCH,
             true if target.session != session => Errno::EPERM,
             true if target.exec_count > 0 => Errno::EACCES,
-            _ if target.session == pid || group != pid && !self.os.processes.members_of(group).any(is_in_session) => {
+            _ if target.session == pid
+                || group != pid && !self.os.tasks.processes().members_of(group).any(is_in_session) =>
+            {
                 Errno::EPERM
             }
             _ => {
-                self.os.processes.set_group(pid, group);
+                self.os.tasks.set_process_group(pid, group);
                 return Ok(0);
             }
         };
@@ -63,10 +65,10 @@ impl SyscallContext<'_> {
 
     pub(crate) fn sys_setsid(&mut self) -> SyscallResult {
         let pid = self.pid;
-        if self.os.processes.members_of(pid).next().is_some() {
+        if self.os.tasks.processes().members_of(pid).next().is_some() {
             return Err(Errno::EPERM.into());
         }
-        self.os.processes.start_session(pid);
+        self.os.tasks.start_session(pid);
         Ok(local_id(pid).into())
     }
 }

@@ -31,14 +31,14 @@ impl SyscallContext<'_> {
         if pid <= 0 || flags & !O_NONBLOCK != 0 || self.process_named(pid as u32) != self.global_id(pid as u32) {
             return Err(Errno::EINVAL.into());
         }
-        let process = self.os.processes.get(&self.global_id(pid as u32)).ok_or(Errno::ESRCH)?;
+        let process = self.os.tasks.process(self.global_id(pid as u32)).ok_or(Errno::ESRCH)?;
         Ok(self.open_pidfd(ProcessHandle { pid: process.id, started_ns: process.started_ns }, flags)?)
     }
 
     /// Returns the PID behind a pidfd, or `None` if the process has been reaped.
     pub(crate) fn pid_of(&mut self, fd: i32) -> Result<Option<u32>, Errno> {
         match self.file_description(fd)?.kind {
-            FileKind::PidFd(handle) => Ok(self.os.process_for_handle(handle).map(|process| process.id)),
+            FileKind::PidFd(handle) => Ok(self.os.tasks.process_for_handle(handle).map(|process| process.id)),
             FileKind::Directory(Node::Proc(ProcNode::Process(pid))) => Ok(Some(pid)),
             _ => Err(Errno::EBADF),
         }
@@ -62,10 +62,10 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let pid = self.pid_of(fd)?.ok_or(Errno::ESRCH)?;
-        let target = self.os.inspect_process(self.pid, pid)?;
+        let target = self.os.tasks.inspect_process(self.pid, pid)?;
         target.tasks.first().ok_or(Errno::ESRCH)?;
         let file = target.fds.get(target_fd as usize).copied().flatten().ok_or(Errno::EBADF)?.file;
-        self.os.files.add_ref(file);
+        self.os.fs.hold_file(file);
         Ok(self.install_fd(file, true, 0)?)
     }
 
@@ -77,11 +77,11 @@ impl SyscallContext<'_> {
         first_fd: u32,
         second_fd: u32,
     ) -> SyscallResult {
-        let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.process_named(id)));
+        let [first, second] = [first, second].map(|id| self.os.tasks.inspect_process(self.pid, self.process_named(id)));
         let first = first?;
         let second = second?;
         let file = |process: &Process, fd: u32| process.fds.get(fd as usize).copied().flatten().ok_or(Errno::EBADF);
-        let sharing = &self.os.sharing;
+        let sharing = self.os.tasks.sharing();
         let compare = |resource| sharing.identity(resource, first.id).cmp(&sharing.identity(resource, second.id));
         let order = match kind {
             KCMP_FILE => file(first, first_fd)?.file.cmp(&file(second, second_fd)?.file),

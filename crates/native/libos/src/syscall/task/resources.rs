@@ -38,15 +38,15 @@ impl From<Usage> for ResourceUsage {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_getrusage(&mut self, target: i32, to: u64) -> SyscallResult {
-        self.os.charge(Usage::default());
+        self.os.tasks.charge(&self.os.context, Usage::default());
         let usage = match target as u32 {
             _ if target == RUSAGE_CHILDREN => self.process().children_usage,
             RUSAGE_SELF | RUSAGE_THREAD => {
                 // Programs that only want the CPU time call this very often.
-                if self.os.memory.reports.take(self.os.now) {
+                if self.os.memory.may_measure_for_report(&self.os.context) {
                     self.measure_memory(Some(self.space))?;
                 }
-                self.os.update_peak_resident_size(self.pid);
+                self.os.memory.update_peak_resident_size(&mut self.os.tasks, self.pid);
                 let own = self.task().usage;
                 let process = self.process().usage;
                 let peak_resident_bytes = process.peak_resident_bytes;
@@ -80,7 +80,7 @@ impl SyscallContext<'_> {
     /// Returns a limit of the process `pid`, and replaces it if `new` is given.
     fn swap_limit(&mut self, pid: u32, resource: u32, new: Option<Limit>) -> Result<Limit, Errno> {
         let own = self.credentials();
-        let process = self.os.processes.get_mut(&pid).ok_or(Errno::ESRCH)?;
+        let process = self.os.tasks.process_mut(pid).ok_or(Errno::ESRCH)?;
         if pid != self.pid && !own.has_same_identity(&process.credentials) {
             own.require(CAP_SYS_RESOURCE)?;
         }
@@ -93,8 +93,10 @@ impl SyscallContext<'_> {
         let space = process.space;
         match resource {
             _ if process.exit_status.is_some() => {}
-            RLIMIT_CPU => self.os.apply_cpu_limit(pid),
-            RLIMIT_STACK => self.os.grow_main_stack(space, new.soft, self.backend)?,
+            RLIMIT_CPU => self.os.timers.apply_cpu_limit(&mut self.os.context, &mut self.os.tasks, pid),
+            RLIMIT_STACK => {
+                self.os.memory.grow_main_stack(&mut self.os.context, &mut self.os.fs, space, new.soft, self.backend)?
+            }
             _ => {}
         }
         Ok(previous)

@@ -49,7 +49,7 @@ fn list_futexes(list: u64, mut read: impl FnMut(u64) -> Option<u64>) -> Vec<u64>
 impl SyscallContext<'_> {
     /// Marks the robust futexes that an exiting thread holds as abandoned, and wakes a thread that joins it.
     pub(super) fn release_futexes(&mut self, id: TaskId) {
-        let Some(task) = self.os.tasks.get_mut(&id) else { return };
+        let Some(task) = self.os.tasks.task_mut(id) else { return };
         let list = core::mem::take(&mut task.robust_list);
         let tid_addr = core::mem::take(&mut task.clear_child_tid);
         for addr in list_futexes(list, |addr| self.read_u64(addr).ok()) {
@@ -114,7 +114,7 @@ impl SyscallContext<'_> {
         let task = self.target_task(tid).map_err(|_| Errno::ESRCH)?;
         let pid = task.process;
         let list = task.robust_list;
-        self.os.inspect_process(self.pid, pid)?;
+        self.os.tasks.inspect_process(self.pid, pid)?;
         self.write_value(size_addr, &(size_of::<RobustListHead>() as u64))?;
         self.write_value(list_addr, &list)?;
         Ok(0)
@@ -123,25 +123,25 @@ impl SyscallContext<'_> {
 
 impl Libos {
     fn read_word(&self, space: AddressSpaceId, addr: u64, backend: &mut dyn Backend) -> Option<u64> {
-        self.read_memory(space, addr, WORD_BYTES, backend).try_into().ok().map(u64::from_le_bytes)
+        self.memory.read_memory(&self.fs, space, addr, WORD_BYTES, backend).try_into().ok().map(u64::from_le_bytes)
     }
 
     fn threads_in(&self, space: AddressSpaceId) -> Vec<TaskId> {
-        let processes = self.processes.values().filter(|process| process.space == space);
+        let processes = self.tasks.processes().values().filter(|process| process.space == space);
         processes.flat_map(|process| process.tasks.iter().copied()).collect()
     }
 
     /// Returns the addresses of the writable pages that the robust lists of an address space occupy. Changes no state.
     pub fn robust_list_pages(&self, space: AddressSpaceId, backend: &mut dyn Backend) -> BTreeSet<u64> {
         let mut pages = BTreeSet::new();
-        for task in self.threads_in(space).iter().filter_map(|id| self.tasks.get(id)) {
+        for task in self.threads_in(space).iter().filter_map(|id| self.tasks.task(*id)) {
             list_futexes(task.robust_list, |addr| {
                 let word = self.read_word(space, addr, backend)?;
                 pages.extend([addr, addr + WORD_BYTES - 1].map(|byte| byte / PAGE * PAGE));
                 Some(word)
             });
         }
-        let Some(space) = self.spaces.get(&space) else { return BTreeSet::new() };
+        let Some(space) = self.memory.space(space) else { return BTreeSet::new() };
         pages.retain(|&page| space.vmas.get(page).is_some_and(|(_, vma)| vma.protection.write && !vma.is_shared()));
         pages
     }
@@ -152,21 +152,23 @@ impl Libos {
     /// Of the victims' private memory, only [`Libos::robust_list_pages`] must be equal on all replicas. If one of their
     /// threads is detached, they share no writable memory, and nothing is read.
     pub fn kill_out_of_memory(&mut self, space: AddressSpaceId, backend: &mut dyn Backend) {
-        if !self.is_detached(space) {
+        if !self.tasks.is_detached(space) {
             // The threads must not take a futex after their lists have been read.
             backend.stop_other_cpus();
             for tid in self.threads_in(space) {
-                let pid = self.process_of(tid.0);
+                let pid = self.tasks.process_of(tid.0);
                 let regs = &mut Regs::default();
                 let mut context = SyscallContext { os: self, regs, backend, tid, pid, space, syscall: (0, [0; 6]) };
                 context.release_shared_futexes();
             }
         }
-        let victims = self.processes.values().filter(|process| process.space == space && !process.tasks.is_empty());
+        let victims =
+            self.tasks.processes().values().filter(|process| process.space == space && !process.tasks.is_empty());
         for pid in victims.map(|process| process.id).collect::<Vec<_>>() {
-            self.limit_counts.record(LimitKind::Memory);
+            self.diagnostics.record_limit(LimitKind::Memory);
             self.log_crash(pid, |name| alloc::format!("Out of memory: Killed process {pid} ({name})"));
             self.exit_process(pid, SIGKILL as i32, backend);
         }
+        self.handle_events();
     }
 }

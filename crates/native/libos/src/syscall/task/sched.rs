@@ -48,7 +48,7 @@ impl SyscallContext<'_> {
         match id {
             0 => Ok(self.task()),
             ..0 => Err(Errno::EINVAL),
-            _ => self.os.tasks.get_mut(&TaskId(self.global_id(id as u32))).ok_or(Errno::ESRCH),
+            _ => self.os.tasks.task_mut(TaskId(self.global_id(id as u32))).ok_or(Errno::ESRCH),
         }
     }
 
@@ -68,7 +68,7 @@ impl SyscallContext<'_> {
         let is_privileged = self.credentials().has(CAP_SYS_NICE);
         let nice = nice.clamp(MIN_NICE, MAX_NICE);
         let pid = self.target_task(id)?.process;
-        let ceiling = self.os.processes.get(&pid).map_or(0, |process| process.limits.soft(RLIMIT_NICE));
+        let ceiling = self.os.tasks.process(pid).map_or(0, |process| process.limits.soft(RLIMIT_NICE));
         let scheduling = &mut self.task_to_schedule(id)?.scheduling;
         if nice < scheduling.nice && !is_privileged && (MAX_NICE + 1 - nice) as u64 > ceiling {
             return Err(errno);
@@ -194,10 +194,10 @@ impl SyscallContext<'_> {
             _ if kind == PRIO_USER => id,
             _ => self.global_id(id),
         };
-        let tasks = self.os.tasks.values().filter(|task| container_of(task.process) == container_of(self.pid));
+        let tasks = self.os.tasks.all_tasks().filter(|task| container_of(task.process) == container_of(self.pid));
         let tasks = tasks.filter(|task| match kind {
             PRIO_PROCESS => task.id.0 == id,
-            PRIO_PGRP => self.os.processes.get(&task.process).is_some_and(|process| process.group == id),
+            PRIO_PGRP => self.os.tasks.process(task.process).is_some_and(|process| process.group == id),
             _ => task.credentials.uid().real == id,
         });
         let ids: Vec<i32> = tasks.map(|task| local_id(task.id.0) as i32).collect();
@@ -238,7 +238,7 @@ impl SyscallContext<'_> {
         if len == 0 || !(len as usize).is_multiple_of(size_of::<CpuMask>()) {
             return Err(Errno::EINVAL.into());
         }
-        let mask = self.os.cpus.all() & self.target_task(id).map_err(|_| Errno::ESRCH)?.scheduling.affinity;
+        let mask = self.os.tasks.cpus().all() & self.target_task(id).map_err(|_| Errno::ESRCH)?.scheduling.affinity;
         self.write(to, mask.as_bytes())?;
         Ok(size_of_val(&mask) as u64)
     }
@@ -246,8 +246,8 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_sched_setaffinity(&mut self, id: i32, len: u32, from: u64) -> SyscallResult {
         let mut mask: CpuMask = 0;
         self.read_into(from, &mut mask.as_mut_bytes()[..size_of::<CpuMask>().min(len as usize)])?;
-        mask &= self.os.cpus.all();
-        let is_allowed_here = mask & self.os.cpus.selected_mask() != 0;
+        mask &= self.os.tasks.cpus().all();
+        let is_allowed_here = mask & self.os.tasks.cpus().selected_mask() != 0;
         let task =
             self.task_to_schedule(id).map_err(|errno| if errno == Errno::EINVAL { Errno::ESRCH } else { errno })?;
         if mask == 0 {
@@ -255,12 +255,12 @@ impl SyscallContext<'_> {
         }
         task.scheduling.affinity = mask;
         let target = task.id;
-        self.os.cpus.interrupt_task(target);
+        self.os.tasks.interrupt_task(target);
         if target == self.tid && !is_allowed_here { Err(SyscallExit::Yield) } else { Ok(0) }
     }
 
     pub(crate) fn sys_getcpu(&mut self, cpu: u64, node: u64) -> SyscallResult {
-        let number = self.os.cpus.selected.unwrap_or(0) as u32;
+        let number = self.os.tasks.cpus().selected.unwrap_or(0) as u32;
         self.write_optional(cpu, number.as_bytes())?;
         self.write_optional(node, 0u32.as_bytes())?;
         Ok(0)

@@ -13,7 +13,7 @@ use crate::ids::local_id;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::bpf::Program;
 use crate::task::seccomp::{Filter, Seccomp, SyscallData, Verdict};
-use crate::task::signal::{self, SIGKILL, SIGSYS, SigInfo};
+use crate::task::signal::{SIGKILL, SIGSYS, SigInfo};
 use alloc::format;
 use alloc::string::String;
 use linux_raw_sys::general::{
@@ -93,7 +93,7 @@ impl SyscallContext<'_> {
         let result = self.apply_verdict(&syscall, verdict)?;
         if self.os.is_traced() {
             let name = crate::syscall::name_of(syscall.number);
-            self.os.push_trace(format!("{} {name} <seccomp action {:#x}>", self.tid.0, verdict.action));
+            self.os.diagnostics.push_trace(format!("{} {name} <seccomp action {:#x}>", self.tid.0, verdict.action));
         }
         Some(result)
     }
@@ -115,7 +115,7 @@ impl SyscallContext<'_> {
             SECCOMP_RET_TRACE | SECCOMP_RET_USER_NOTIF => return Some(Err(Errno::ENOSYS.into())),
             SECCOMP_RET_TRAP => {
                 let info = SigInfo::from_seccomp(syscall.pc, syscall.number, syscall.architecture, data);
-                signal::force_signal(self.os, self.tid, info);
+                self.os.tasks.force_signal(self.tid, info);
             }
             SECCOMP_RET_KILL_THREAD if self.process().tasks.len() > 1 => self.exit_thread(SIGSYS as i32),
             _ => self.exit_by_signal(SIGSYS),
@@ -129,7 +129,7 @@ impl SyscallContext<'_> {
         let name = String::from_utf8_lossy(self.task().name()).into_owned();
         let text =
             format!("audit: type=1326 pid={} comm={name:?} syscall={number} ip={pc:#x} code={action:#x}", self.pid);
-        self.os.log(AUDIT_LEVEL, text);
+        self.os.diagnostics.log(self.os.context.now, AUDIT_LEVEL, text);
     }
 
     pub(crate) fn sys_seccomp(&mut self, operation: u32, flags: u32, addr: u64) -> SyscallResult {
@@ -163,18 +163,19 @@ impl SyscallContext<'_> {
             return Err(errno.into());
         }
         let program = self.read_filter_program(addr)?;
-        if self.os.is_memory_short() {
+        if self.os.context.is_memory_short {
             return Err(Errno::ENOMEM.into());
         }
         let old = self.task().seccomp.clone();
         let logs = flags.contains(FilterFlags::SECCOMP_FILTER_FLAG_LOG);
-        let new = old.with_filter(Filter { serial: self.os.syscall_count, program, logs })?;
+        let new = old.with_filter(Filter { serial: self.os.context.syscall_count, program, logs })?;
         if !flags.contains(FilterFlags::SECCOMP_FILTER_FLAG_TSYNC) {
             self.task().seccomp = new;
             return Ok(0);
         }
         let threads = self.process().tasks.clone();
-        let has_diverged = |id: &&TaskId| self.os.tasks.get(id).is_some_and(|task| !task.seccomp.is_ancestor_of(&old));
+        let has_diverged =
+            |id: &&TaskId| self.os.tasks.task(**id).is_some_and(|task| !task.seccomp.is_ancestor_of(&old));
         if let Some(diverged) = threads.iter().find(has_diverged) {
             return match flags.contains(FilterFlags::SECCOMP_FILTER_FLAG_TSYNC_ESRCH) {
                 true => Err(Errno::ESRCH.into()),
@@ -183,12 +184,12 @@ impl SyscallContext<'_> {
         }
         let forbids_new_privileges = self.credentials().no_new_privileges();
         for id in threads {
-            let Some(task) = self.os.tasks.get_mut(&id) else { continue };
+            let Some(task) = self.os.tasks.task_mut(id) else { continue };
             task.seccomp = new.clone();
             if forbids_new_privileges {
                 let mut credentials = Credentials::clone(&task.credentials);
                 credentials.forbid_new_privileges();
-                self.os.set_credentials(id, credentials);
+                self.os.tasks.set_credentials(id, credentials);
             }
         }
         Ok(0)

@@ -9,7 +9,7 @@ use crate::backend::TaskId;
 use crate::fs::file::{FileKind, O_RDWR};
 use crate::ids::{container_of, local_id};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
+use crate::task::signal::{MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -88,7 +88,7 @@ impl SyscallContext<'_> {
                 ..new
             };
             if new.ignores(signal) {
-                signal::discard(self.os, self.pid, bit(signal));
+                self.os.tasks.discard_signals(self.pid, bit(signal));
             }
         }
         self.write_optional(old, previous.as_bytes())?;
@@ -97,7 +97,7 @@ impl SyscallContext<'_> {
 
     pub(super) fn set_signal_mask(&mut self, mask: u64) {
         let old = core::mem::replace(&mut self.task().signal_mask, mask & !UNBLOCKABLE);
-        signal::retarget_shared_signals(self.os, self.pid, mask & !old);
+        self.os.tasks.retarget_shared_signals(&mut self.os.context, self.pid, mask & !old);
     }
 
     pub(crate) fn sys_rt_sigprocmask(&mut self, how: u32, new: u64, old: u64, size: u64) -> SyscallResult {
@@ -171,7 +171,7 @@ impl SyscallContext<'_> {
     pub(super) fn send_signal(&mut self, pid: u32, thread: Option<TaskId>, info: SigInfo) -> SyscallResult {
         let own = self.credentials();
         let session = self.process().session;
-        let target = self.os.processes.get(&pid).ok_or(Errno::ESRCH)?;
+        let target = self.os.tasks.process(pid).ok_or(Errno::ESRCH)?;
         if thread.is_some_and(|id| !target.tasks.contains(&id)) {
             return Err(Errno::ESRCH.into());
         }
@@ -184,8 +184,8 @@ impl SyscallContext<'_> {
                 return Err(Errno::EPERM.into());
             }
             _ if info.signal == 0 => true,
-            Some(id) => signal::send_to_task(self.os, id, info),
-            None => signal::send_to_process(self.os, pid, info),
+            Some(id) => self.os.tasks.send_to_task(&mut self.os.context, id, info),
+            None => self.os.tasks.send_to_process(&mut self.os.context, pid, info),
         };
         if is_queued { Ok(0) } else { Err(Errno::EAGAIN.into()) }
     }
@@ -196,7 +196,7 @@ impl SyscallContext<'_> {
             return self.send_signal(self.process_named(target as u32), None, info);
         }
         let group = if target == 0 { self.process().group } else { self.global_id(target.unsigned_abs()) };
-        let members = self.os.processes_in(container_of(self.pid)).filter(|process| match target {
+        let members = self.os.tasks.processes_in(container_of(self.pid)).filter(|process| match target {
             -1 => local_id(process.id) != 1 && process.id != self.pid,
             _ => process.group == group,
         });
@@ -256,7 +256,7 @@ impl SyscallContext<'_> {
             self.write_optional(info, received.encode().as_bytes())?;
             return Ok(received.signal.into());
         }
-        if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.now) {
+        if self.task().progress.timed_out || deadline.is_some_and(|deadline| deadline <= self.os.context.now) {
             return Err(Errno::EAGAIN.into());
         }
         if let Some(deadline) = deadline {
@@ -284,7 +284,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         };
         *current = mask;
-        self.os.notify(WaitKey::Signal(self.pid), crate::wait_queue::Readiness::IN);
+        self.os.context.notify(WaitKey::Signal(self.pid), crate::wait_queue::Readiness::IN);
         Ok(fd as u64)
     }
 

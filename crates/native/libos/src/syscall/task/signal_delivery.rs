@@ -7,9 +7,7 @@
 use crate::abi::Errno;
 use crate::abi::signal_frame::{AltStack, FxsaveArea, RED_ZONE, SignalFrame, frame_fpstate};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal::{
-    self, SIG_DFL, SIGKILL, SIGSEGV, SIGSTOP, STOP_SIGNALS, SigAction, SigInfo, UNBLOCKABLE, bit,
-};
+use crate::task::signal::{SIG_DFL, SIGKILL, SIGSEGV, SIGSTOP, STOP_SIGNALS, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::task::thread::TaskState;
 use linux_raw_sys::general::{SA_NODEFER, SA_ONSTACK, SA_RESETHAND, SA_RESTART, SA_RESTORER, SS_AUTODISARM};
 
@@ -17,10 +15,10 @@ impl SyscallContext<'_> {
     /// Returns the process-wide pending signals that this thread may handle. As on Linux, the main thread runs a
     /// handler unless it blocks the signal. Programs rely on this to interrupt the main thread's syscall.
     fn shared_signals(&self) -> u64 {
-        let Some(process) = self.os.processes.get(&self.pid).filter(|process| process.pending.set() != 0) else {
+        let Some(process) = self.os.tasks.process(self.pid).filter(|process| process.pending.set() != 0) else {
             return 0;
         };
-        let main_thread = process.tasks.first().filter(|&&id| id != self.tid).and_then(|id| self.os.tasks.get(id));
+        let main_thread = process.tasks.first().filter(|&&id| id != self.tid).and_then(|id| self.os.tasks.task(*id));
         let main_thread = main_thread.filter(|task| matches!(task.state, TaskState::Ready | TaskState::Running));
         process.pending.set()
             & !main_thread.map_or(0, |task| !task.signal_mask & process.signals_with(SigAction::has_handler))
@@ -54,8 +52,8 @@ impl SyscallContext<'_> {
         }
         // No shell would continue an orphaned process group (POSIX.1, "Signal Actions").
         let group = self.process().group;
-        if signal == SIGSTOP || !self.os.is_orphaned_group(group) {
-            self.os.stop_process(self.pid, signal);
+        if signal == SIGSTOP || !self.os.tasks.is_orphaned_group(group) {
+            self.os.tasks.stop_process(&mut self.os.context, self.pid, signal);
         }
         None
     }
@@ -96,15 +94,15 @@ impl SyscallContext<'_> {
 
     /// Removes the thread from all wait queues, and cancels its timeout.
     pub(crate) fn leave_wait_queues(&mut self) {
-        self.os.leave_wait_queues(self.tid);
+        self.os.tasks.leave_wait_queues(&mut self.os.context, self.tid);
     }
 
     /// Delivers all unblocked pending signals. This may stop or terminate the thread.
     pub(crate) fn deliver_signals(&mut self) {
-        while self.os.current == Some(self.tid) {
+        while self.os.tasks.current_task() == Some(self.tid) {
             if self.process().is_stopped {
                 let regs = *self.regs;
-                return self.os.deschedule(&regs, TaskState::Stopped);
+                return self.os.tasks.deschedule(&self.os.context, &regs, TaskState::Stopped);
             }
             let Some(signal) = self.next_signal() else {
                 let task = self.task();
@@ -127,7 +125,7 @@ impl SyscallContext<'_> {
         if signal == SIGSEGV {
             self.exit_by_signal(SIGSEGV);
         } else {
-            signal::force_signal(self.os, self.tid, SigInfo::kernel(SIGSEGV));
+            self.os.tasks.force_signal(self.tid, SigInfo::kernel(SIGSEGV));
         }
     }
 
@@ -171,7 +169,7 @@ impl SyscallContext<'_> {
         if action.has_flag(SA_RESETHAND) {
             self.process().action_mut(info.signal)?.handler = SIG_DFL;
         }
-        signal::retarget_shared_signals(self.os, self.pid, blocked);
+        self.os.tasks.retarget_shared_signals(&mut self.os.context, self.pid, blocked);
         Some(())
     }
 

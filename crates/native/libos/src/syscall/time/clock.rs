@@ -47,7 +47,10 @@ abi_structs! {
 
 impl SyscallContext<'_> {
     fn read_clock_id(&self, id: i32) -> Result<u64, Errno> {
-        self.os.read_clock(self.os.find_clock(id, self.tid)?).ok_or(Errno::EINVAL)
+        self.os
+            .tasks
+            .read_clock(&self.os.context, self.os.tasks.find_clock(&self.os.context, id, self.tid)?)
+            .ok_or(Errno::EINVAL)
     }
 
     pub(crate) fn sys_clock_gettime(&mut self, clock: i32, to: u64) -> SyscallResult {
@@ -63,13 +66,13 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_gettimeofday(&mut self, to: u64, zone: u64) -> SyscallResult {
-        self.write_optional(to, Timeval::from_ns(self.os.wall_clock()).as_bytes())?;
+        self.write_optional(to, Timeval::from_ns(self.os.context.wall_clock()).as_bytes())?;
         self.write_optional(zone, &[0; size_of::<timezone>()])?;
         Ok(0)
     }
 
     pub(crate) fn sys_time(&mut self, to: u64) -> SyscallResult {
-        let seconds = self.os.wall_clock() / NS_PER_SECOND;
+        let seconds = self.os.context.wall_clock() / NS_PER_SECOND;
         self.write_optional(to, seconds.as_bytes())?;
         Ok(seconds)
     }
@@ -110,7 +113,7 @@ impl SyscallContext<'_> {
             estimated_error_us: MAX_CLOCK_ERROR_US,
             status: STA_UNSYNC,
             precision_us: 1,
-            time: Timeval::from_ns(self.os.wall_clock()),
+            time: Timeval::from_ns(self.os.context.wall_clock()),
             tick_us: (NS_PER_TICK / 1000) as i64,
             ..ClockStatus::default()
         };
@@ -119,10 +122,10 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_times(&mut self, to: u64) -> SyscallResult {
-        let own_ns = self.os.read_clock(Clock::Process(self.pid)).unwrap_or(0);
+        let own_ns = self.os.tasks.read_clock(&self.os.context, Clock::Process(self.pid)).unwrap_or(0);
         let ticks = [own_ns, 0, self.process().children_usage.cpu_ns, 0].map(|ns| ns / NS_PER_TICK);
         self.write_optional(to, ticks.as_bytes())?;
-        Ok(self.os.now.0 / NS_PER_TICK)
+        Ok(self.os.context.now.0 / NS_PER_TICK)
     }
 
     pub(crate) fn sys_nanosleep(&mut self, duration: u64, remaining: u64) -> SyscallResult {
@@ -130,7 +133,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_clock_nanosleep(&mut self, id: i32, flags: u32, time: u64, remaining: u64) -> SyscallResult {
-        let clock = self.os.find_clock(id, self.tid)?;
+        let clock = self.os.tasks.find_clock(&self.os.context, id, self.tid)?;
         if matches!(
             id as u32,
             CLOCK_MONOTONIC_RAW | CLOCK_REALTIME_COARSE | CLOCK_MONOTONIC_COARSE | CLOCK_THREAD_CPUTIME_ID
@@ -139,7 +142,8 @@ impl SyscallContext<'_> {
         }
         let is_relative = flags & TIMER_ABSTIME == 0;
         // A step of the wall clock does not change a duration.
-        let now_ns = if is_relative && clock == Clock::Realtime { self.os.now.0 } else { self.read_clock_id(id)? };
+        let now_ns =
+            if is_relative && clock == Clock::Realtime { self.os.context.now.0 } else { self.read_clock_id(id)? };
         // `done` keeps the clock's value at the end of the sleep. Another thread may overwrite the argument.
         if self.task().progress.done == 0 {
             let ns = self.read_timespec(time)?;
@@ -156,7 +160,7 @@ impl SyscallContext<'_> {
             self.write_optional(remaining, Timespec::from_ns(remaining_ns).as_bytes())?;
         }
         self.task().progress.deadline = None;
-        self.set_wait_deadline(VirtTime(self.os.now.0.saturating_add(delay_ns)));
+        self.set_wait_deadline(VirtTime(self.os.context.now.0.saturating_add(delay_ns)));
         Err(SyscallExit::Block(Restart::Eintr))
     }
 }

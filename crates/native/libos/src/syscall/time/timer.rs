@@ -73,13 +73,13 @@ impl SyscallContext<'_> {
         if let Some(id) = self.process().timers.interval[which as usize] {
             return Ok(id);
         }
-        let id = self.os.create_timer(clock, TimerAction::Signal { pid, signal })?;
+        let id = self.os.timers.create_timer(clock, TimerAction::Signal { pid, signal })?;
         Ok(*self.process().timers.interval[which as usize].insert(id))
     }
 
     pub(crate) fn sys_getitimer(&mut self, which: u32, to: u64) -> SyscallResult {
         let id = self.interval_timer(which)?;
-        self.write_value(to, &Itimerval::from(self.os.timer_setting(id)))?;
+        self.write_value(to, &Itimerval::from(self.os.timers.timer_setting(&self.os.context, &self.os.tasks, id)))?;
         Ok(0)
     }
 
@@ -89,7 +89,13 @@ impl SyscallContext<'_> {
         let interval_ns = new.interval.to_ns()?;
         let interval_ns = if value_ns == 0 && which == ITIMER_REAL { 0 } else { interval_ns };
         let id = self.interval_timer(which)?;
-        let previous = self.os.set_timer(id, TimerSetting { value_ns, interval_ns }, false);
+        let previous = self.os.timers.set_timer(
+            &mut self.os.context,
+            &mut self.os.tasks,
+            id,
+            TimerSetting { value_ns, interval_ns },
+            false,
+        );
         self.write_optional(old, Itimerval::from(previous).as_bytes())?;
         Ok(0)
     }
@@ -97,7 +103,7 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_alarm(&mut self, seconds: u32) -> SyscallResult {
         let id = self.interval_timer(ITIMER_REAL)?;
         let setting = TimerSetting { value_ns: u64::from(seconds) * NS_PER_SECOND, interval_ns: 0 };
-        Ok(match self.os.set_timer(id, setting, false).value_ns {
+        Ok(match self.os.timers.set_timer(&mut self.os.context, &mut self.os.tasks, id, setting, false).value_ns {
             0 => 0,
             remaining_ns => (remaining_ns.saturating_add(NS_PER_SECOND / 2) / NS_PER_SECOND).max(1),
         })
@@ -111,7 +117,7 @@ impl SyscallContext<'_> {
             CLOCK_REALTIME_ALARM | CLOCK_BOOTTIME_ALARM => return Err(self.refuse("alarm clocks", Errno::EOPNOTSUPP)),
             _ => {}
         }
-        self.os.find_clock(id, self.tid)
+        self.os.tasks.find_clock(&self.os.context, id, self.tid)
     }
 
     pub(crate) fn sys_timer_create(&mut self, clock: i32, event: u64, to: u64) -> SyscallResult {
@@ -135,7 +141,7 @@ impl SyscallContext<'_> {
             _ => return Err(Errno::EINVAL.into()),
         };
         self.write_value(to, &number)?;
-        let id = self.os.create_timer(clock, action)?;
+        let id = self.os.timers.create_timer(clock, action)?;
         self.process().timers.posix.insert(number, id);
         Ok(0)
     }
@@ -156,25 +162,26 @@ impl SyscallContext<'_> {
         let setting = self.read_timer_setting(new)?;
         let id = self.posix_timer(number)?;
         let setting = if setting.value_ns == 0 { TimerSetting::default() } else { setting };
-        let previous = self.os.set_timer(id, setting, flags & TIMER_ABSTIME != 0);
+        let previous =
+            self.os.timers.set_timer(&mut self.os.context, &mut self.os.tasks, id, setting, flags & TIMER_ABSTIME != 0);
         self.write_optional(old, Itimerspec::from(previous).as_bytes())?;
         Ok(0)
     }
 
     pub(crate) fn sys_timer_gettime(&mut self, number: u32, to: u64) -> SyscallResult {
         let id = self.posix_timer(number)?;
-        self.write_value(to, &Itimerspec::from(self.os.timer_setting(id)))?;
+        self.write_value(to, &Itimerspec::from(self.os.timers.timer_setting(&self.os.context, &self.os.tasks, id)))?;
         Ok(0)
     }
 
     pub(crate) fn sys_timer_getoverrun(&mut self, number: u32) -> SyscallResult {
         let id = self.posix_timer(number)?;
-        Ok(self.os.timer_overrun(id).into())
+        Ok(self.os.timers.timer_overrun(id).into())
     }
 
     pub(crate) fn sys_timer_delete(&mut self, number: u32) -> SyscallResult {
         let id = self.process().timers.posix.remove(&number).ok_or(Errno::EINVAL)?;
-        self.os.delete_timer(id);
+        self.os.timers.delete_timer(&mut self.os.context, &mut self.os.tasks, id);
         Ok(0)
     }
 
@@ -187,8 +194,8 @@ impl SyscallContext<'_> {
         if matches!(clock as u32, CLOCK_REALTIME_ALARM | CLOCK_BOOTTIME_ALARM) {
             self.credentials().require(CAP_WAKE_ALARM)?;
         }
-        let clock = self.os.find_clock(clock, self.tid)?;
-        let id = self.os.create_timer(clock, TimerAction::Count).map_err(|_| Errno::ENFILE)?;
+        let clock = self.os.tasks.find_clock(&self.os.context, clock, self.tid)?;
+        let id = self.os.timers.create_timer(clock, TimerAction::Count).map_err(|_| Errno::ENFILE)?;
         Ok(self.open_anonymous(FileKind::TimerFd(id), flags.bits() | O_RDWR, b"anon_inode:[timerfd]")?)
     }
 
@@ -200,14 +207,20 @@ impl SyscallContext<'_> {
         let setting = self.read_timer_setting(new)?;
         let flags = TimerFdSetFlags::parse(flags)?;
         let id = self.timer_of(fd)?;
-        let previous = self.os.set_timer(id, setting, flags.contains(TimerFdSetFlags::TFD_TIMER_ABSTIME));
+        let previous = self.os.timers.set_timer(
+            &mut self.os.context,
+            &mut self.os.tasks,
+            id,
+            setting,
+            flags.contains(TimerFdSetFlags::TFD_TIMER_ABSTIME),
+        );
         self.write_optional(old, Itimerspec::from(previous).as_bytes())?;
         Ok(0)
     }
 
     pub(crate) fn sys_timerfd_gettime(&mut self, fd: i32, to: u64) -> SyscallResult {
         let id = self.timer_of(fd)?;
-        self.write_value(to, &Itimerspec::from(self.os.timer_setting(id)))?;
+        self.write_value(to, &Itimerspec::from(self.os.timers.timer_setting(&self.os.context, &self.os.tasks, id)))?;
         Ok(0)
     }
 }

@@ -9,6 +9,7 @@ use crate::ids::{TerminalEnd, visible_id};
 use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::signal::SIGTTOU;
+use crate::tty::console::console_owner;
 use crate::tty::terminal::{Terminal, Termios};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
@@ -67,11 +68,11 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> SyscallResult {
-        if self.os.console_owner(end).is_some_and(|container| !container.is_terminal) {
+        if console_owner(&self.os.context, end).is_some_and(|container| !container.is_terminal) {
             return Err(Errno::ENOTTY.into());
         }
         self.check_job_for_request(end, request)?;
-        let terminal = self.os.terminal(end.id)?;
+        let terminal = self.os.terminals.terminal(end.id)?;
         let settings = terminal.termios();
         let size = terminal.winsize;
         match (request, arg as u32) {
@@ -81,17 +82,17 @@ impl SyscallContext<'_> {
             (TCGETS2, _) => self.write_value(arg, &Termios2 { settings, speeds: [BITS_PER_SECOND; 2] })?,
             (TCSETS..=TCSETSF | TCSETS2..=TCSETSF2, _) => {
                 let settings = self.read_value(arg)?;
-                self.os.terminal(end.id)?.set_termios(settings);
+                self.os.terminals.terminal(end.id)?.set_termios(settings);
             }
             (TCGETA, _) => self.write_value(arg, &Termio::of(settings))?,
             (TCSETA..=TCSETAF, _) => {
                 let settings = self.read_value::<Termio>(arg)?.applied_to(settings);
-                self.os.terminal(end.id)?.set_termios(settings);
+                self.os.terminals.terminal(end.id)?.set_termios(settings);
             }
             (TIOCGWINSZ, _) => self.write_value(arg, &size)?,
             (TIOCSWINSZ, _) => {
                 let size = self.read_value(arg)?;
-                self.os.resize_terminal(end.id, size);
+                self.os.terminals.resize_terminal(&mut self.os.context, &mut self.os.tasks, end.id, size);
             }
             (TCFLSH, TCIFLUSH | TCIOFLUSH) if end.is_master => terminal.output.clear(),
             (TCFLSH, queue @ (TCIFLUSH | TCOFLUSH | TCIOFLUSH)) if !end.is_master => {
@@ -109,28 +110,37 @@ impl SyscallContext<'_> {
             (TIOCOUTQ | TIOCGETD, _) => self.write_value(arg, &0u32)?,
             (TIOCPKT, _) if end.is_master => {
                 let is_on = self.read_value::<u32>(arg)? != 0;
-                self.os.terminal(end.id)?.set_packet_mode(is_on);
+                self.os.terminals.terminal(end.id)?.set_packet_mode(is_on);
             }
             (TIOCGPKT, _) if end.is_master => {
                 let is_on = terminal.is_in_packet_mode();
                 self.write_value(arg, &u32::from(is_on))?;
             }
             (TIOCGPTN, _) if end.is_master => self.write_value(arg, &(end.id - 1))?,
-            (TIOCSPTLCK, _) if end.is_master => self.os.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0,
+            (TIOCSPTLCK, _) if end.is_master => {
+                self.os.terminals.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0
+            }
             (TIOCGPTPEER, flags) if end.is_master => {
                 let node = Node::File(terminal.ino, crate::fs::mount::INTERNAL_MOUNT);
                 let path = crate::tty::pty::path(end.id);
                 let kind = self.open_device(Device::Pty(end.id), flags)?;
-                let file = self.os.open_file(kind, flags & (O_ACCMODE | O_NONBLOCK), Some(node), path)?;
+                let file = self.os.fs.open_file(
+                    &mut self.os.context,
+                    &self.os.tasks,
+                    kind,
+                    flags & (O_ACCMODE | O_NONBLOCK),
+                    Some(node),
+                    path,
+                )?;
                 return Ok(self.install_fd(file, flags & O_CLOEXEC != 0, 0)?);
             }
             _ => self.session_ioctl(end, request, arg)?,
         }
         if matches!(request, TCSETSF | TCSETAF | TCSETSF2) {
-            self.os.terminal(end.id)?.flush_input();
+            self.os.terminals.terminal(end.id)?.flush_input();
         }
         if matches!(request, TCSETS..=TCFLSH | TCSETS2..=TCSETSF2) {
-            self.os.notify(WaitKey::Terminal(end.id), Readiness::ALL);
+            self.os.context.notify(WaitKey::Terminal(end.id), Readiness::ALL);
             self.os.refill_terminal(end.id);
         }
         Ok(0)
@@ -139,7 +149,7 @@ impl SyscallContext<'_> {
     fn session_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> Result<(), Errno> {
         let own_session = self.process().session;
         let is_admin = self.credentials().has(CAP_SYS_ADMIN);
-        let &mut Terminal { session, foreground_group, .. } = self.os.terminal(end.id)?;
+        let &mut Terminal { session, foreground_group, .. } = self.os.terminals.terminal(end.id)?;
         match request {
             TIOCSCTTY => self.set_controlling_terminal(end.id, is_admin && arg == 1)?,
             TIOCGPGRP if session == own_session || end.is_master => {
@@ -148,15 +158,18 @@ impl SyscallContext<'_> {
             TIOCGSID if session == own_session || end.is_master && session != 0 => {
                 self.write_value(arg, &visible_id(self.pid, session))?
             }
-            TIOCNOTTY if session == own_session => self.os.release_controlling_terminal(self.pid),
+            TIOCNOTTY if session == own_session => {
+                self.os.terminals.release_controlling_terminal(&mut self.os.context, &mut self.os.tasks, self.pid)
+            }
             TIOCSPGRP if session == own_session => {
                 let group = self.read_value::<u32>(arg)?;
                 let group = self.global_id(group);
-                let member = self.os.processes.members_of(group).next().or_else(|| self.os.processes.get(&group));
+                let member =
+                    self.os.tasks.processes().members_of(group).next().or_else(|| self.os.tasks.process(group));
                 if member.ok_or(Errno::ESRCH)?.session != own_session {
                     return Err(Errno::EPERM);
                 }
-                self.os.terminal(end.id)?.foreground_group = group;
+                self.os.terminals.terminal(end.id)?.foreground_group = group;
             }
             TIOCGPGRP | TIOCGSID | TIOCNOTTY | TIOCSPGRP | TIOCGPTN | TIOCSPTLCK | TIOCPKT | TIOCGPKT => {
                 return Err(Errno::ENOTTY);

@@ -14,14 +14,21 @@ impl SyscallContext<'_> {
         let session = self.process().session;
         let id = match device {
             Device::Console => return Ok(FileKind::Terminal(console::console_end(container_of(self.pid)))),
-            Device::OrbitPort => return self.os.open_orbit_port(),
-            Device::Ptmx => return Ok(FileKind::Terminal(TerminalEnd::master(self.os.create_pty(self.pid)?))),
-            Device::ControllingTerminal => self.os.controlling_terminal(session).ok_or(Errno::ENXIO)?,
+            Device::OrbitPort => return self.os.fs.open_orbit_port(),
+            Device::Ptmx => {
+                return Ok(FileKind::Terminal(TerminalEnd::master(self.os.terminals.create_pty(
+                    &self.os.context,
+                    &self.os.tasks,
+                    &mut self.os.fs,
+                    self.pid,
+                )?)));
+            }
+            Device::ControllingTerminal => self.os.terminals.controlling_terminal(session).ok_or(Errno::ENXIO)?,
             Device::Pty(id) => id,
             _ => return Ok(FileKind::Device(device)),
         };
         let wants_ctty = flags & O_NOCTTY == 0 && flags & O_ACCMODE != O_WRONLY;
-        let terminal = self.os.terminal(id)?;
+        let terminal = self.os.terminals.terminal(id)?;
         if terminal.is_locked || terminal.is_hung_up {
             return Err(Errno::EIO);
         }
@@ -36,8 +43,8 @@ impl SyscallContext<'_> {
     pub(crate) fn set_controlling_terminal(&mut self, id: u32, force: bool) -> Result<(), Errno> {
         let session = self.process().session;
         let group = self.process().group;
-        let existing = self.os.controlling_terminal(session);
-        let terminal = self.os.terminal(id)?;
+        let existing = self.os.terminals.controlling_terminal(session);
+        let terminal = self.os.terminals.terminal(id)?;
         match existing {
             _ if session != self.pid => return Err(Errno::EPERM),
             Some(existing) if existing == id => {}

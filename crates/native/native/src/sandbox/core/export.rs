@@ -5,7 +5,7 @@
 
 use super::Core;
 use crate::mailbox::state_range;
-use crate::runner::STATE_VERSION;
+use crate::runner::{OLDEST_STATE_VERSION, STATE_VERSION};
 use crate::sandbox::sys::heap::{self, with_machine_heap};
 use crate::sandbox::sys::memory;
 use pollux_libos::RootImage;
@@ -72,6 +72,11 @@ impl Core {
         let version = u32::from_le_bytes(*version);
         if version > STATE_VERSION {
             return Err(format!("the state has version {version}, and that runner reads up to {STATE_VERSION}"));
+        }
+        if version < OLDEST_STATE_VERSION {
+            return Err(format!(
+                "the state has version {version}, and that runner reads from {OLDEST_STATE_VERSION} on"
+            ));
         }
         let imported = with_machine_heap(|| {
             let mut core = (encoding.decode)(encoded)?;
