@@ -20,41 +20,32 @@ pub use fork::ForkSource;
 pub use run::EventFds;
 pub use upgrade::UpgradeResult;
 
+use crate::{memory_file};
 use crate::config::{Hardware, MachineConfig, disks};
 use crate::control_event::{ControlEvent, VolumeResize};
+use crate::host::memory_budget::{MemoryBudget};
+use crate::host::outputs::{MAX_DISK_REQUESTS, Outputs, are_within_volumes};
 use crate::host::process::{PoolKind, PoolOptions, WorkerFiles, WorkerPool};
-use crate::host::progress::ProgressProbe;
+use crate::host::progress::{ProgressProbe};
 use crate::host::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
-use crate::host::watchdog::Watchdog;
-use crate::image::Image;
+use crate::host::watchdog::{Watchdog};
+use crate::image::{Image};
 use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop, ScheduledInput};
-use crate::memory_file;
 use crate::memory_usage::{MemoryEvent, ResidentSizeCache};
-use crate::model::CpuChoice;
-use crate::output_hash::OutputHasher;
+use crate::model::{CpuChoice};
 use crate::preemption::{PreemptionEvent, PreemptionPolicy};
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
-use pollux_libos::container::ContainerReport;
-use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_libos::{LibosConfig, LimitCounts, LimitKind, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
-use pollux_machine::LogReaders;
-use pollux_machine::{
-    CowSnapshot, Difference, GeneratedInput, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable,
-    Restore, StopReason, TrackChanges,
-};
-use pollux_types::{
-    Clock, ConsoleId, Digest, DiskOp, DiskRequest, Hint, Icount, Input, Output, OutputHash, SlotId, VirtTime,
-};
+use pollux_libos::container::{ContainerReport};
+use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
+use pollux_machine::{CowSnapshot, Difference, GeneratedInput, Inspect, LogReaders, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason, TrackChanges};
+use pollux_types::{Clock, ConsoleId, Digest, Hint, Icount, Input, Output, OutputHash, SlotId, VirtTime};
+use std::{io};
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::File;
-use std::io;
-use std::sync::Arc;
+use std::fs::{File};
+use std::sync::{Arc};
 use std::time::{Duration, Instant};
 use transfer::{HashRequest, Transfer};
-
-/// Limits on the size and number of disk requests. The library OS stays well below them.
-const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
-const MAX_DISK_REQUESTS: usize = 256;
 
 /// The error returned when a native machine cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -83,10 +74,7 @@ impl Hint for BuildError {
 pub struct NativeMachine {
     libos_config: LibosConfig,
     hardware: Hardware,
-    /// The machine has not run or received input yet.
-    is_unstarted: bool,
-    /// It has been restored for a join, and has neither run nor applied a checkpoint since.
-    is_join_snapshot: bool,
+    phase: Phase,
     /// It has several CPUs, and they may be running.
     is_active: bool,
     /// When its last run has ended.
@@ -97,10 +85,7 @@ pub struct NativeMachine {
     readers: Option<LogReaders>,
     steps: Icount,
     clock: Clock,
-    /// See [`crate::ipc::RunOptions::clock_origin_ns`]. It applies to the next call of [`Machine::run`] only.
-    clock_origin_ns: Option<u64>,
-    /// See [`Preempt::limit_wait`]. Likewise for the next call only.
-    wait_deadline: Option<Instant>,
+    next_run: NextRun,
     /// The inputs that runs have generated, and that are not in the log yet.
     generated_inputs: VecDeque<GeneratedInput>,
     /// The state after the last run, without its outputs, and updated for the inputs since.
@@ -117,12 +102,7 @@ pub struct NativeMachine {
     inputs: Vec<Input>,
     /// Inputs for later steps, in their order.
     scheduled: Vec<ScheduledInput>,
-    applied_completions: VecDeque<schedule::AppliedCompletion>,
-    /// How many outputs the caller has taken.
-    taken_outputs: u64,
-    outputs: VecDeque<Output>,
-    /// Outstanding disk requests, oldest first.
-    pending_requests: Vec<DiskRequest>,
+    outputs: Outputs,
     snapshot: Option<Box<SnapshotStream>>,
     /// The receiver of the next snapshot has the root image.
     omits_root: bool,
@@ -132,26 +112,38 @@ pub struct NativeMachine {
     hash_request: Option<HashRequest>,
     watchdog: Watchdog,
     upgrade: upgrade::Upgrade,
-
-    /// The part of the caches that does not count against the limit, or `u64::MAX` before the first report.
-    cache_bytes: u64,
-    /// [`RunReport::kernel_bytes`] and [`NativeMachine::used_bytes`] at the last check.
-    checked_kernel_bytes: u64,
-    checked_used_bytes: u64,
-    shortage_logged_at: Option<Instant>,
-    /// The memory in use when the current run first failed to stop in time.
-    overdue_run_bytes: Option<u64>,
-    next_memory_check: Instant,
-    is_over_memory_limit: bool,
-    /// The memory checks since the workers were last measured.
-    skipped_checks: u64,
-    /// When processes were recently killed for lack of memory.
-    kill_times: Vec<Instant>,
+    budget: MemoryBudget,
     /// The limits that only this host has reached.
     host_limit_counts: LimitCounts,
-
     resident_sizes: ResidentSizeCache,
-    output_hasher: OutputHasher,
+}
+
+/// How far a machine has come since it was built or restored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// It has not run or received input yet.
+    Unstarted,
+    /// It has been restored for a join, and has neither run nor applied a checkpoint since.
+    JoinSnapshot,
+    Started,
+}
+
+impl Phase {
+    /// Notes that the state has changed without a run.
+    fn mark_changed(&mut self) {
+        if *self == Self::Unstarted {
+            *self = Self::Started;
+        }
+    }
+}
+
+/// What applies only to the next call of [`Machine::run`].
+#[derive(Default)]
+struct NextRun {
+    /// See [`crate::ipc::RunOptions::clock_origin_ns`].
+    clock_origin_ns: Option<u64>,
+    /// See [`Preempt::limit_wait`].
+    wait_deadline: Option<Instant>,
 }
 
 fn unexpected_response() -> BuildError {
@@ -211,25 +203,22 @@ impl NativeMachine {
         let (base_icount, base, rate) = clock;
         machine.clock = Clock { base_icount, base, rate };
         machine.steps = steps;
-        machine.is_unstarted = false;
-        machine.is_join_snapshot = metadata.is_for_join;
+        machine.phase = if metadata.is_for_join { Phase::JoinSnapshot } else { Phase::Started };
         machine.report.console_space = console_space;
-        machine.output_hasher = OutputHasher::resume(metadata.output_hash);
-        for disk_request in metadata.pending_requests {
-            if !machine.is_within_volume(&disk_request) || machine.pending_requests.len() >= MAX_DISK_REQUESTS {
-                return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
-            }
-            machine.pending_requests.push(disk_request);
+        let requests = metadata.pending_requests;
+        if requests.len() > MAX_DISK_REQUESTS || !are_within_volumes(&requests, &machine.libos_config.volumes) {
+            return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
         }
+        machine.outputs = Outputs::resume(requests, metadata.output_hash);
         Ok(machine)
     }
 
     fn from_parts(libos_config: LibosConfig, hardware: Hardware, pool: WorkerPool) -> Self {
+        let budget = MemoryBudget::new(libos_config.max_memory, Instant::now());
         Self {
             libos_config,
             hardware,
-            is_unstarted: true,
-            is_join_snapshot: false,
+            phase: Phase::Unstarted,
             is_active: false,
             reported_at: Instant::now(),
             pool,
@@ -237,8 +226,7 @@ impl NativeMachine {
             readers: None,
             steps: Icount(0),
             clock: Clock::default(),
-            clock_origin_ns: None,
-            wait_deadline: None,
+            next_run: NextRun::default(),
             generated_inputs: VecDeque::new(),
             // Without room from the start, the end of the input would overtake the input.
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
@@ -250,10 +238,7 @@ impl NativeMachine {
             max_compute_time: Duration::ZERO,
             inputs: Vec::new(),
             scheduled: Vec::new(),
-            applied_completions: VecDeque::new(),
-            taken_outputs: 0,
-            outputs: VecDeque::new(),
-            pending_requests: Vec::new(),
+            outputs: Outputs::default(),
             snapshot: None,
             omits_root: false,
             checkpoints: Default::default(),
@@ -262,19 +247,9 @@ impl NativeMachine {
             hash_request: None,
             watchdog: Watchdog::default(),
             upgrade: Default::default(),
-
-            cache_bytes: u64::MAX,
-            checked_kernel_bytes: 0,
-            checked_used_bytes: 0,
-            shortage_logged_at: None,
-            overdue_run_bytes: None,
-            next_memory_check: Instant::now(),
-            kill_times: Vec::new(),
+            budget,
             host_limit_counts: LimitCounts::default(),
-            is_over_memory_limit: false,
-            skipped_checks: 0,
             resident_sizes: ResidentSizeCache::default(),
-            output_hasher: OutputHasher::default(),
         }
     }
 
@@ -390,7 +365,7 @@ impl NativeMachine {
                 self.observe_control_event(&event);
             }
             Input::DiskDone { slot, request, .. } => {
-                self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
+                self.outputs.complete(*slot, *request);
             }
             _ => {}
         }
@@ -434,37 +409,6 @@ impl NativeMachine {
     fn unwrap_io<T>(&mut self, result: io::Result<T>) -> T {
         result.unwrap_or_else(|error| self.pool.abort(&error.to_string()))
     }
-
-    /// Validates the outputs that have not been taken, so that a compromised guest process cannot exhaust host resources.
-    fn check_outputs<'a>(&self, outputs: impl Iterator<Item = &'a Output>) -> Result<(), &'static str> {
-        let mut disk_requests = self.pending_requests.len();
-        for output in outputs {
-            match output {
-                Output::Disk(request) if !self.is_within_volume(request) => return Err("invalid disk request"),
-                Output::Disk(_) => disk_requests += 1,
-                // The library OS has its own generator.
-                Output::EntropyWanted { .. } => return Err("invalid output"),
-                _ => {}
-            }
-        }
-        let outstanding = disk_requests.saturating_sub(self.applied_completions.len());
-        if outstanding > MAX_DISK_REQUESTS { Err("too many disk requests") } else { Ok(()) }
-    }
-
-    fn is_within_volume(&self, request: &DiskRequest) -> bool {
-        let Some(volume) = self.libos_config.volumes.iter().find(|volume| volume.slot == request.slot) else {
-            return false;
-        };
-        let (offset, len) = match &request.op {
-            DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => (*offset, u64::from(*len)),
-            DiskOp::Write { offset, data } => (*offset, data.len() as u64),
-            DiskOp::Zero { offset, len, .. } => {
-                return offset.checked_add(*len).is_some_and(|end| end <= volume.bytes);
-            }
-            DiskOp::Flush => (0, 0),
-        };
-        len <= MAX_DISK_REQUEST_BYTES && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
-    }
 }
 
 impl From<RunnerStop> for StopReason {
@@ -495,7 +439,7 @@ impl Machine for NativeMachine {
     }
 
     fn apply_owned(&mut self, input: Input) {
-        self.is_unstarted = false;
+        self.phase.mark_changed();
         if let Input::ControlEvent { bytes } = &input
             && ControlEvent::is_preemption(bytes)
             && let ControlEvent::Preemption(event) = self.decode_control_event(bytes)
@@ -511,12 +455,7 @@ impl Machine for NativeMachine {
     }
 
     fn take_output(&mut self) -> Option<Output> {
-        let output = self.outputs.pop_front();
-        self.taken_outputs += u64::from(output.is_some());
-        if let Some(Output::Disk(request)) = &output {
-            self.pending_requests.push(request.clone());
-        }
-        output
+        self.outputs.take()
     }
 
     fn can_receive_packet(&self, slot: SlotId) -> bool {
@@ -533,7 +472,7 @@ impl Machine for NativeMachine {
     }
 
     fn pending_requests(&self) -> Vec<Output> {
-        self.pending_requests.iter().cloned().map(Output::Disk).collect()
+        self.outputs.pending_requests().iter().cloned().map(Output::Disk).collect()
     }
 
     fn is_mid_step(&self) -> bool {
@@ -543,7 +482,7 @@ impl Machine for NativeMachine {
             || self.fork_pause.is_some()
             || !self.pool.unwritten.is_empty()
             || !self.scheduled.is_empty()
-            || !self.applied_completions.is_empty()
+            || self.outputs.has_deferred_completions()
     }
 
     fn reboot_count(&self) -> u64 {
@@ -585,16 +524,16 @@ impl Replayable for NativeMachine {
     }
 
     fn take_output_hash(&mut self) -> Option<OutputHash> {
-        self.output_hasher.take()
+        self.outputs.take_hash()
     }
 
     fn verify_output_hash(&mut self, expected: OutputHash) -> Result<(), Difference> {
-        if self.output_hasher.current().count < expected.count {
+        if self.outputs.hash().count < expected.count {
             // Queued inputs can cause outputs without a step, such as a TCP acknowledgement.
             self.start_run(self.steps);
             self.finish_run();
         }
-        Ok(self.output_hasher.verify(expected)?)
+        Ok(self.outputs.verify_hash(expected)?)
     }
 
     fn boot_time_ns(&self) -> Option<u64> {

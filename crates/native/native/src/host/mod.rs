@@ -10,6 +10,8 @@ pub(crate) mod fork_server;
 mod interrupter;
 pub(crate) mod machine;
 mod mapped_pages;
+mod memory_budget;
+mod outputs;
 mod placement;
 pub(crate) mod process;
 pub(crate) mod progress;

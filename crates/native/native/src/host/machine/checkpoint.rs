@@ -52,7 +52,7 @@ impl NativeMachine {
 
     /// Returns whether the next checkpoint applies to the state in which copy-on-write has started.
     fn awaits_checkpoint(&self) -> bool {
-        self.checkpoints.applied.is_some() || self.is_join_snapshot
+        self.checkpoints.applied.is_some() || self.phase == Phase::JoinSnapshot
     }
 
     /// Returns whether the next run ends the copy-on-write mode.
@@ -109,7 +109,7 @@ impl NativeMachine {
         let requests = self.pool.requests;
         let is_current = |sender: &Sender| sender.collected_at == requests && self.inputs.is_empty();
         if !self.checkpoints.sender.as_ref().is_some_and(is_current) || self.is_active {
-            self.is_unstarted = false;
+            self.phase.mark_changed();
             // Several CPUs leave all their state in the file when they stop.
             let is_saved = self.is_parallel() && !self.is_active && self.inputs.is_empty();
             if !is_saved {
@@ -181,8 +181,8 @@ impl NativeMachine {
             epoch_ns: self.libos_config.epoch_ns,
             console_space: self.report.console_space,
             disk_bytes: self.libos_config.volumes.iter().map(|volume| volume.bytes).collect(),
-            pending_requests: self.pending_requests.clone(),
-            output_hash: self.output_hasher.current(),
+            pending_requests: self.outputs.pending_requests().to_vec(),
+            output_hash: self.outputs.hash(),
             freed: changes.cleared,
             sampled: sender.sampled.take(),
         };
@@ -302,7 +302,7 @@ impl TrackChanges for NativeMachine {
         let has_base = match header.base {
             Base::Nothing => true,
             Base::Previous => has_previous,
-            Base::PreviousOrSnapshot => has_previous || self.is_join_snapshot,
+            Base::PreviousOrSnapshot => has_previous || self.phase == Phase::JoinSnapshot,
         };
         if !has_base {
             return Err(format!("it has number {}, and this replica lacks the previous one", header.number));
@@ -312,7 +312,7 @@ impl TrackChanges for NativeMachine {
         for (volume, &bytes) in self.libos_config.volumes.iter_mut().zip(&header.disk_bytes) {
             volume.bytes = bytes;
         }
-        if !header.pending_requests.iter().all(|request| self.is_within_volume(request)) {
+        if !are_within_volumes(&header.pending_requests, &self.libos_config.volumes) {
             self.libos_config.volumes = old_volumes;
             return Err("it contains an invalid disk request".into());
         }
@@ -334,22 +334,20 @@ impl TrackChanges for NativeMachine {
         self.checkpoints.applied = Some(number);
         self.checkpoints.sampled = sampled;
         self.checkpoints.sample_hash = None;
-        self.is_join_snapshot = false;
+        self.phase = Phase::Started;
         self.is_active = false;
         self.pool.unwritten = pages;
-        self.is_unstarted = false;
         self.steps = steps;
         self.clock = Clock { base_icount, base, rate };
-        self.pending_requests = pending_requests;
+        self.outputs = Outputs::resume(pending_requests, output_hash);
         self.inputs = Default::default();
         self.scheduled = Default::default();
-        self.applied_completions.clear();
-        self.outputs = Default::default();
+
         self.computations = Default::default();
         self.hash_request = Default::default();
         self.report = RunReport { console_space, ..RunReport::default() };
-        self.output_hasher = OutputHasher::resume(output_hash);
-        self.cache_bytes = u64::MAX;
+
+        self.budget.forget_cache_bytes();
         Ok(())
     }
 
@@ -369,7 +367,7 @@ impl TrackChanges for NativeMachine {
     fn stop_tracking(&mut self) {
         // A joining backup learns of the strategy after it has restored its snapshot.
         let base = self.checkpoints.base.take();
-        let base = if self.is_join_snapshot { base } else { None };
+        let base = if self.phase == Phase::JoinSnapshot { base } else { None };
         self.checkpoints = Checkpoints { base, ..Checkpoints::default() };
     }
 }

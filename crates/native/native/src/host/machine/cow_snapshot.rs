@@ -17,8 +17,8 @@ impl NativeMachine {
 
     pub(super) fn metadata(&self) -> SnapshotMetadata {
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
-        let pending_requests = self.pending_requests.clone();
-        let output_hash = self.output_hasher.current();
+        let pending_requests = self.outputs.pending_requests().to_vec();
+        let output_hash = self.outputs.hash();
         SnapshotMetadata { runner: self.runner(), config, pending_requests, output_hash, is_for_join: false }
     }
 }
@@ -27,10 +27,10 @@ impl CowSnapshot for NativeMachine {
     fn begin_snapshot(&mut self) {
         let omits_root = std::mem::take(&mut self.omits_root);
         self.discard_snapshot();
-        if !self.is_unstarted {
+        if self.phase != Phase::Unstarted {
             self.restart_cow();
         }
-        let memory = (!self.is_unstarted).then(|| self.pool.memory.clone());
+        let memory = (self.phase != Phase::Unstarted).then(|| self.pool.memory.clone());
         let is_for_join = std::mem::take(&mut self.checkpoints.is_joining);
         let metadata = SnapshotMetadata { is_for_join, ..self.metadata() };
         let snapshot = self.unwrap_io(SnapshotStream::new(&metadata, &self.pool.files, memory, omits_root));

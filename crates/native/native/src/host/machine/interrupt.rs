@@ -208,7 +208,7 @@ impl NativeMachine {
         let readers = self.readers.unwrap_or(LogReaders::Deferred);
         let limit = self.detached_limit(computation, readers);
         let is_overdue = readers != LogReaders::None && time >= limit;
-        let may_detach = !force && !is_overdue && !self.is_over_memory_limit && self.pool.has_several_cpus();
+        let may_detach = !force && !is_overdue && !self.budget.is_exceeded() && self.pool.has_several_cpus();
         if computation.should_detach && may_detach && time >= DETACH_AFTER {
             let since = if readers == LogReaders::None { now } else { now.checked_sub(time).unwrap_or(now) };
             let detachment = Detachment { since, until: since + limit, worker: Some(self.pool.holder()) };
@@ -271,11 +271,11 @@ impl Preempt for NativeMachine {
     }
 
     fn follow_host_clock(&mut self, time: VirtTime) {
-        self.clock_origin_ns = Some(crate::sys::monotonic_ns().wrapping_sub(time.0));
+        self.next_run.clock_origin_ns = Some(crate::sys::monotonic_ns().wrapping_sub(time.0));
     }
 
     fn limit_wait(&mut self, timeout: Duration) {
-        self.wait_deadline = Instant::now().checked_add(timeout);
+        self.next_run.wait_deadline = Instant::now().checked_add(timeout);
     }
 
     fn take_generated_input(&mut self) -> Option<GeneratedInput> {
@@ -302,7 +302,7 @@ impl Preempt for NativeMachine {
             return Some(input);
         }
         let event =
-            self.attach(force || self.is_over_memory_limit, now).or_else(|| match self.report.computation.clone() {
+            self.attach(force || self.budget.is_exceeded(), now).or_else(|| match self.report.computation.clone() {
                 _ if self.transfer.is_some() => None,
                 Some(computation) => self.share_cpu(&computation, force, now),
                 None => self.change_counters(now),

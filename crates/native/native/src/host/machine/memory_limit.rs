@@ -15,92 +15,27 @@ use super::*;
 use crate::memory_usage::Victim;
 use crate::preemption::max_state_bytes;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// The workers' own memory grows by less than this between two checks. Far below the limit, up to `MAX_SKIPPED_CHECKS`
-/// in a row therefore need not measure it, which takes several syscalls for each worker.
-const WORKER_BYTES_PER_CHECK: u64 = 32 << 20;
-const MAX_SKIPPED_CHECKS: u64 = 20;
-/// After this many kills within `KILL_WINDOW`, as in a fork bomb, the whole workload is killed.
-const MAX_KILLS: usize = 64;
-const KILL_WINDOW: Duration = Duration::from_secs(60);
-/// The caches may use this much beyond the limit, and a quarter of the limit.
-const BASE_CACHE_BYTES: u64 = 32 << 20;
-/// The workers may use this much beyond the limit.
-const BASE_WORKER_BYTES: u64 = 16 << 20;
-/// The workers' private pages may always take that and this fraction of the limit. Beyond it, the pool grows only while
-/// as much stays free, and shrinks before a process is killed.
-const WORKER_DIVISOR: u64 = 8;
-/// Clean pages are evicted when less than this fraction of the limit is free, until a quarter more is free.
-const EVICTION_DIVISOR: u64 = 8;
 /// Page tables are freed only if they take more than this fraction of the limit.
 const PAGE_TABLE_DIVISOR: u64 = 16;
 /// Smaller page tables are mostly those of the runner itself.
 const MIN_RELEASED_BYTES: u64 = 256 << 10;
-/// One step may allocate this much beyond the limit, and half the limit.
-const BASE_STEP_BYTES: u64 = 64 << 20;
-/// Mapped files may always use this fraction of the limit, and at least `MIN_PAGING_BYTES`. They leave as much free.
-const PAGING_DIVISOR: u64 = 8;
-const MIN_PAGING_BYTES: u64 = 4 << 20;
-const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Returns whether the library OS should refuse new objects. Where programs use nearly all memory, a refusal would not
-/// help. The objects never get all of it, because killing a process need not free any.
-fn is_short(limit: u64, used_bytes: u64, kernel_bytes: u64) -> bool {
-    kernel_bytes > limit / 4 * 3 || kernel_bytes > limit / 8 && used_bytes > limit / 16 * 15
-}
-
-/// Returns a new limit for the memory of mapped files, if the `current` one is far from what is free and that matters.
-fn paging_limit(limit: u64, used_bytes: u64, paged_bytes: u64, current: u64) -> Option<u64> {
-    let reserve = (limit / PAGING_DIVISOR).max(MIN_PAGING_BYTES);
-    let wanted = (paged_bytes.min(limit) + limit).saturating_sub(used_bytes + reserve).min(limit).max(reserve);
-    let matters = paged_bytes.saturating_add(reserve) > wanted.min(current);
-    (paged_bytes > 0 && matters && wanted.abs_diff(current) > reserve / 4).then_some(wanted)
-}
-
-/// Returns how many bytes of clean pages to evict.
-fn eviction_bytes(limit: u64, used_bytes: u64) -> u64 {
-    let reserve = limit / EVICTION_DIVISOR;
-    match used_bytes.saturating_sub(limit - reserve) {
-        0 => 0,
-        excess => excess + reserve / 4,
-    }
-}
 
 impl NativeMachine {
-    /// Records the size of the caches that a worker reports, as far as they are exempt from the limit.
-    pub(super) fn set_cache_bytes(&mut self, bytes: u64) {
-        self.cache_bytes = bytes.min(self.libos_config.max_memory / 4 + BASE_CACHE_BYTES);
-    }
-
     /// Returns the memory that counts against the limit.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        let worker_bytes = self.pool.worker_memory.total_bytes().saturating_sub(BASE_WORKER_BYTES);
-        self.allocated_bytes().saturating_sub(self.cache_bytes) + worker_bytes
-    }
-
-    /// Returns the limit for [`Self::used_bytes`]. A snapshot in progress retains overwritten and unmapped pages.
-    fn limit_bytes(&self, retains_pages: bool) -> u64 {
-        self.libos_config.max_memory.saturating_mul(if retains_pages { 3 } else { 1 })
-    }
-
-    /// Returns the size of the private pages that the workers may have even if memory is short.
-    fn assured_worker_bytes(&self) -> u64 {
-        BASE_WORKER_BYTES + self.libos_config.max_memory / WORKER_DIVISOR
+        self.budget.used_bytes(self.allocated_bytes(), self.pool.worker_memory.total_bytes())
     }
 
     pub(super) fn can_afford_worker(&self) -> bool {
-        let limit = self.libos_config.max_memory;
-        self.pool.lacks_workers()
-            || self.pool.worker_memory.private_bytes() < self.assured_worker_bytes()
-            || self.checked_used_bytes < limit - limit / WORKER_DIVISOR
+        self.pool.lacks_workers() || self.budget.can_afford_worker(self.pool.worker_memory.private_bytes())
     }
 
     /// Ends the workers that the pool has only because memory was free. The guest cannot observe that.
     fn shrink_pool(&mut self) {
         let count = self.pool.worker_count() as u64;
         let private_bytes = self.pool.worker_memory.private_bytes().max(1);
-        self.keep_workers((count * self.assured_worker_bytes()).div_ceil(private_bytes) as usize);
+        self.keep_workers((count * self.budget.assured_worker_bytes()).div_ceil(private_bytes) as usize);
     }
 
     /// Ends the workers beyond `count`, unless the CPUs or a detached thread may need them.
@@ -117,7 +52,7 @@ impl NativeMachine {
 
     /// Evicts clean pages if little memory is free. Returns the memory in use, which was `used_bytes` before.
     fn evict_clean_pages(&mut self, used_bytes: u64) -> u64 {
-        let bytes = eviction_bytes(self.libos_config.max_memory, used_bytes).min(self.report.evictable_bytes);
+        let bytes = self.budget.eviction_bytes(used_bytes).min(self.report.evictable_bytes);
         if bytes == 0 || self.has_background_threads() {
             return used_bytes;
         }
@@ -126,7 +61,7 @@ impl NativeMachine {
         else {
             self.pool.abort("unexpected response")
         };
-        self.set_cache_bytes(cache_bytes);
+        self.budget.set_cache_bytes(cache_bytes);
         self.report.evictable_bytes = evictable_bytes;
         self.used_bytes()
     }
@@ -150,13 +85,9 @@ impl NativeMachine {
     /// Checks that the workers run and measures them, unless they cannot have brought the machine near its limit.
     /// Returns the memory in use, which was `used_bytes` before.
     fn check_workers(&mut self, used_bytes: u64) -> u64 {
-        let headroom = (self.libos_config.max_memory / 8 * 7).saturating_sub(used_bytes);
-        let may_skip = self.skipped_checks < (headroom / WORKER_BYTES_PER_CHECK).min(MAX_SKIPPED_CHECKS);
-        if may_skip && self.pool.has_measured_all_workers() {
-            self.skipped_checks += 1;
+        if self.budget.skip_workers(used_bytes, self.pool.has_measured_all_workers()) {
             return used_bytes;
         }
-        self.skipped_checks = 0;
         self.pool.check();
         self.keep_workers(self.pool.max_workers());
         self.pool.measure_workers();
@@ -165,13 +96,17 @@ impl NativeMachine {
 
     /// Bounds the workers and the clean pages of a machine that replays a log. The primary has bounded everything else.
     pub(super) fn limit_replay_memory(&mut self) {
-        if self.readers.is_some() || Instant::now() < self.next_memory_check {
+        if self.readers.is_some() {
             return;
         }
-        self.next_memory_check = Instant::now() + CHECK_INTERVAL;
+        let now = Instant::now();
+        if !self.budget.is_check_due(now) {
+            return;
+        }
         let used_bytes = self.check_workers(self.used_bytes());
-        self.checked_used_bytes = self.evict_clean_pages(used_bytes);
-        if self.checked_used_bytes > self.libos_config.max_memory {
+        let used_bytes = self.evict_clean_pages(used_bytes);
+        self.budget.record_check(self.report.kernel_bytes, used_bytes, now);
+        if used_bytes > self.libos_config.max_memory {
             self.shrink_pool();
             self.release_page_tables();
         }
@@ -183,11 +118,7 @@ impl NativeMachine {
             return;
         }
         self.pool.measure_workers();
-        let limit = self.limit_bytes(self.pool.cow.is_some());
-        let used_bytes = self.used_bytes();
-        // Only growth counts, because the run may still be freeing the pages of a snapshot.
-        let before_bytes = *self.overdue_run_bytes.get_or_insert(used_bytes);
-        if used_bytes > before_bytes.max(limit + limit / 2) + BASE_STEP_BYTES {
+        if self.budget.is_run_far_over_limit(self.used_bytes(), self.pool.cow.is_some()) {
             self.log_kill("all processes");
             self.pool.abort("out of memory in a syscall");
         }
@@ -198,12 +129,11 @@ impl NativeMachine {
         let limit = self.libos_config.max_memory;
         // The pages that a snapshot retains are no reason to refuse anything.
         let used_bytes = if self.pool.cow.is_some() { 0 } else { used_bytes };
-        let is_short = is_short(limit, used_bytes, self.report.kernel_bytes);
+        let is_short = self.budget.is_short(used_bytes, self.report.kernel_bytes);
         if is_short == self.report.is_memory_short {
             return None;
         }
-        if is_short && self.shortage_logged_at.is_none_or(|time| now - time >= SHORTAGE_LOG_INTERVAL) {
-            self.shortage_logged_at = Some(now);
+        if is_short && self.budget.should_log_shortage(now) {
             tracing::warn!(
                 "memory is short: refusing new files, pipes and sockets, which use {} MiB; the limit is {} MiB, and \
                  --memory raises it",
@@ -220,8 +150,7 @@ impl NativeMachine {
         if self.report.paged_bytes == 0 || self.has_cow_reader() {
             return None;
         }
-        let limit = self.libos_config.max_memory;
-        let bytes = paging_limit(limit, self.used_bytes(), self.report.paged_bytes, self.report.paging_limit)?;
+        let bytes = self.budget.paging_limit(self.used_bytes(), self.report.paged_bytes, self.report.paging_limit)?;
         Some(MemoryEvent::PagingLimit { bytes }.into_input())
     }
 
@@ -247,34 +176,35 @@ impl NativeMachine {
 
     /// Returns the next input that brings the guest back under its memory limit, if it exceeds the limit.
     pub(super) fn enforce_memory_limit(&mut self, now: Instant) -> Option<Input> {
-        let has_changed =
-            self.report.kernel_bytes.abs_diff(self.checked_kernel_bytes) > self.libos_config.max_memory / 128;
-        if now < self.next_memory_check && !has_changed || self.report.reason == RunnerStop::Halted {
+        let kernel_bytes = self.report.kernel_bytes;
+        let is_due = self.budget.is_check_due(now) || self.budget.has_kernel_size_changed(kernel_bytes);
+        if !is_due || self.report.reason == RunnerStop::Halted {
             return None;
         }
         let used_bytes = self.used_bytes();
         if let Some(input) = self.update_pressure(used_bytes, now) {
             return Some(input);
         }
-        self.next_memory_check = now + CHECK_INTERVAL;
-        self.checked_kernel_bytes = self.report.kernel_bytes;
+
         let used_bytes = self.check_workers(used_bytes);
         let used_bytes = self.evict_clean_pages(used_bytes);
-        self.checked_used_bytes = used_bytes;
+        self.budget.record_check(kernel_bytes, used_bytes, now);
         if let Some(input) = self.update_paging_limit() {
-            self.next_memory_check = now;
+            self.budget.check_again(now);
             return Some(input);
         }
-        let limit = self.limit_bytes(self.pool.cow.is_some());
-        self.is_over_memory_limit = used_bytes > limit;
-        // The victim may be detached, and must have stopped before its memory is freed.
-        if !self.is_over_memory_limit
-            || self.has_background_threads()
-            || self.inputs.last() == Some(&MemoryEvent::KillAll.into_input())
-        {
+        let retains_pages = self.pool.cow.is_some();
+        let limit = self.budget.limit_bytes(retains_pages);
+        if !self.budget.compare_with_limit(retains_pages) {
             return None;
         }
-        if self.report.paged_bytes > self.report.paging_limit && self.used_bytes() <= limit + limit / PAGING_DIVISOR {
+        // The victim may be detached, and must have stopped before its memory is freed.
+        if self.has_background_threads() || self.inputs.last() == Some(&MemoryEvent::KillAll.into_input()) {
+            return None;
+        }
+        if self.report.paged_bytes > self.report.paging_limit
+            && self.budget.may_paging_suffice(self.used_bytes(), retains_pages)
+        {
             // The next step pages files out.
             self.report.computation.as_ref()?;
             return self
@@ -294,13 +224,12 @@ impl NativeMachine {
             self.pool.abort("unexpected response")
         };
         // The inputs may have killed a process already, and the library OS has freed its unused slabs.
-        self.set_cache_bytes(cache_bytes);
+        self.budget.set_cache_bytes(cache_bytes);
         let used_bytes = self.used_bytes();
         if used_bytes <= limit {
             return None;
         }
-        self.kill_times.retain(|&time| now - time < KILL_WINDOW);
-        let is_hopeless = self.kill_times.len() >= MAX_KILLS;
+        let is_hopeless = self.budget.has_killed_too_often(now);
         if !is_hopeless && let Some(input) = victim.and_then(|victim| self.kill(&victim)) {
             return Some(input);
         }
@@ -317,16 +246,14 @@ impl NativeMachine {
         if self.report.computation.is_some() && !victim.is_running {
             // Kill at the step boundary that follows.
             let event = self.begin_preemption(false, max_bytes)?;
-            self.next_memory_check = Instant::now();
+            self.budget.check_again(Instant::now());
             return Some(event.into_input());
         }
         let input = match victim.is_running {
             true => self.begin_preemption(true, max_bytes)?.into_input(),
             false => MemoryEvent::Kill { space: victim.space }.into_input(),
         };
-        self.kill_times.push(Instant::now());
-        // Choosing a victim is slow, so the replication loop gets to send heartbeats before the next one.
-        self.next_memory_check = Instant::now() + CHECK_INTERVAL;
+        self.budget.record_kill(Instant::now());
         let name: String = victim.name.chars().filter(|character| !character.is_control()).take(16).collect();
         self.log_kill(&format!("process {} ({name})", victim.pid));
         Some(input)

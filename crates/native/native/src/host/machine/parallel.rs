@@ -25,7 +25,7 @@ impl NativeMachine {
         }
         let due_at = self.reported_at + REPORT_INTERVAL;
         let fds = self.event_fds.as_ref().map_or([None; 2], |fds| [Some(fds.control.as_fd()), Some(fds.nic.as_fd())]);
-        let return_at = self.wait_deadline.map_or(due_at, |deadline| deadline.min(due_at));
+        let return_at = self.next_run.wait_deadline.map_or(due_at, |deadline| deadline.min(due_at));
         self.pool.wait_unless(WorkerPool::needs_attention, &fds, return_at.saturating_duration_since(Instant::now()));
         self.pool.needs_attention() || Instant::now() >= due_at
     }
@@ -33,7 +33,7 @@ impl NativeMachine {
     /// Tells the CPUs how their clock relates to the host's. Without a target, it continues from the machine's time.
     pub(super) fn publish_clock(&self) {
         let continued = (!self.is_active).then(|| crate::sys::monotonic_ns().wrapping_sub(self.time().0));
-        if let Some(origin_ns) = self.clock_origin_ns.or(continued) {
+        if let Some(origin_ns) = self.next_run.clock_origin_ns.or(continued) {
             self.pool.mailbox.wide_word(WideWord::ClockOrigin).store(origin_ns, SeqCst);
         }
     }

@@ -52,7 +52,9 @@ impl NativeMachine {
     pub fn set_log_readers(&mut self, readers: LogReaders) {
         self.readers = Some(readers);
         // A primary applies no checkpoint to the snapshot from which it has started.
-        self.is_join_snapshot = false;
+        if self.phase == Phase::JoinSnapshot {
+            self.phase = Phase::Started;
+        }
     }
 
     /// Makes a primary's machine replay a log from now on. It must be at a step boundary. Has no effect on a backup's.
@@ -60,7 +62,7 @@ impl NativeMachine {
         if self.readers.take().is_some() {
             self.computations = Default::default();
             self.watchdog = Default::default();
-            self.is_over_memory_limit = false;
+            self.budget.begin_replay();
         }
     }
 
@@ -80,8 +82,7 @@ impl NativeMachine {
     /// Implements [`Machine::run`].
     pub(super) fn run_until(&mut self, until: Icount) -> StopReason {
         let reason = self.run_or_wait(until);
-        self.clock_origin_ns = None;
-        self.wait_deadline = None;
+        self.next_run = NextRun::default();
         reason
     }
 
@@ -168,14 +169,13 @@ impl NativeMachine {
 
     pub(super) fn send_run(&mut self, mut until: Icount, suspends: bool) {
         self.finish_run();
-        self.is_unstarted = false;
-        self.is_join_snapshot = false;
+        self.phase = Phase::Started;
         if self.is_parallel() {
             self.pool.prepare_cpus();
             self.publish_clock();
         }
         self.pool.set_replaying(self.readers.is_none());
-        self.overdue_run_bytes = None;
+        self.budget.begin_run();
         let started = Instant::now();
         let is_mid_step = self.report.computation.is_some() || self.site_thread().is_some_and(|it| it.is_attached);
         if is_mid_step && self.has_counter_change(started) {
@@ -187,7 +187,7 @@ impl NativeMachine {
             release_snapshot: self.take_cow_release(),
             stop_dirty_tracking: self.policy.take_tracking_expiry(started),
             may_preempt: self.readers == Some(LogReaders::None),
-            clock_origin_ns: if self.is_parallel() { None } else { self.clock_origin_ns },
+            clock_origin_ns: if self.is_parallel() { None } else { self.next_run.clock_origin_ns },
             suspends,
         };
         let stop_at = started + self.run_limit(started);
@@ -280,16 +280,11 @@ impl NativeMachine {
             self.pool.abort("too many detached threads");
         }
         self.accept_clock(&mut report, start_time);
-        let outputs = self.outputs.iter().chain(report.outputs.iter().map(|(output, _)| output));
-        if let Err(cause) = self.check_outputs(outputs) {
+        let is_hashed = self.readers != Some(LogReaders::None);
+        if let Err(cause) =
+            self.outputs.accept(std::mem::take(&mut report.outputs), &self.libos_config.volumes, is_hashed)
+        {
             self.pool.abort(cause);
-        }
-        for (output, writer) in std::mem::take(&mut report.outputs) {
-            // A backup that joins later continues from the hash in its snapshot.
-            if self.readers != Some(LogReaders::None) {
-                self.output_hasher.add(&output, writer);
-            }
-            self.outputs.push_back(output);
         }
         // A worker that has just started is still unassigned, but the next one need not wait for another report.
         let needs_worker = report.needs_worker || report.has_shared_worker;
@@ -298,7 +293,7 @@ impl NativeMachine {
         } else if report.needs_worker && report.has_shared_worker {
             self.host_limit_counts.record(LimitKind::Workers);
         }
-        self.set_cache_bytes(report.cache_bytes);
+        self.budget.set_cache_bytes(report.cache_bytes);
         let stepless = if report.steps == self.steps { now - started } else { Duration::ZERO };
         self.steps = report.steps;
         self.run = None;

@@ -6,16 +6,6 @@
 use super::*;
 use crate::ipc::ScheduledInput;
 use pollux_machine::ScheduleInputs;
-use pollux_types::RequestId;
-
-/// A scheduled disk completion that a run has applied. Its request may be among the outputs of the same run.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AppliedCompletion {
-    slot: SlotId,
-    request: RequestId,
-    /// The value of `taken_outputs` when all earlier outputs are taken.
-    position: u64,
-}
 
 impl ScheduleInputs for NativeMachine {
     fn can_schedule(&self, input: &Input) -> bool {
@@ -33,15 +23,7 @@ impl ScheduleInputs for NativeMachine {
     }
 
     fn take_completions(&mut self) -> usize {
-        let mut count = 0;
-        while let Some(&AppliedCompletion { slot, request, position }) = self.applied_completions.front()
-            && position <= self.taken_outputs
-        {
-            self.applied_completions.pop_front();
-            self.pending_requests.retain(|pending| (pending.slot, pending.request) != (slot, request));
-            count += 1;
-        }
-        count
+        self.outputs.take_completions()
     }
 }
 
@@ -53,19 +35,18 @@ impl NativeMachine {
         if count != due {
             self.pool.abort("invalid number of scheduled inputs");
         }
-        let earlier_outputs = self.taken_outputs + self.outputs.len() as u64;
+
         let mut positions = report.completion_positions.iter();
         let remaining = self.scheduled.split_off(count);
         for ScheduledInput { icount, input } in std::mem::replace(&mut self.scheduled, remaining) {
             self.steps = icount;
             if let Input::DiskDone { slot, request, .. } = input {
-                let position = match positions.next() {
+                match positions.next() {
                     Some(&position) if position as usize <= report.outputs.len() => {
-                        earlier_outputs + u64::from(position)
+                        self.outputs.defer_completion(slot, request, position)
                     }
                     _ => self.pool.abort("invalid position of a disk completion"),
-                };
-                self.applied_completions.push_back(AppliedCompletion { slot, request, position });
+                }
             } else {
                 self.observe_input(&input);
             }
