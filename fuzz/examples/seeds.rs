@@ -214,7 +214,7 @@ fn native_seed() {
     put(DESCRIPTION, &[12, 0, CODE - DESCRIPTION - 8, END - CODE]);
     // `pause`, `cpuid`, `rdtsc`, `nop` and `ret`.
     put(CODE, &[0xa20f_90f3, 0xc390_310f]);
-    assert!(pollux_native::patched_positions(&file).0.contains(&u64::from(CODE + 1)));
+    assert!(pollux_worker::patched_positions(&file).0.contains(&u64::from(CODE + 1)));
     write_seed("native", "function", &file);
 }
 

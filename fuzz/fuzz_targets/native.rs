@@ -2,4 +2,7 @@
 //! other non-deterministic instructions.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| pollux_native::fuzz_decoders(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    pollux_native::fuzz_decoders(bytes);
+    pollux_worker::fuzz_code(bytes);
+});

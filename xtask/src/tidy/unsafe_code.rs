@@ -11,8 +11,8 @@ const ALLOWED: [&str; 9] = [
     "crates/host/replica/src/sys/",
     "crates/vm/jit/src/memory.rs",
     "crates/vm/jit/src/enter.rs",
-    "crates/native/native/src/sandbox/sys/",
-    "crates/native/native/src/sys/",
+    "crates/native/worker/src/sys/",
+    "crates/native/runner-interface/src/sys/",
     "crates/vm/kvm/src/sys/",
     "guests/orbit/orbit.rs",
 ];

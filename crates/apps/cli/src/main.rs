@@ -361,7 +361,8 @@ fn usage_error(error: &Error) -> ExitCode {
 
 fn main() -> ExitCode {
     pollux_sandbox::report_refused_syscalls();
-    pollux_native::run_if_guest_process();
+    #[cfg(target_arch = "x86_64")]
+    pollux_worker::run_if_guest_process();
     completion::run_if_requested();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -4,13 +4,13 @@
 //! one if each field that it has added has a default.
 //!
 //! The compiler generates the encoder and the decoder of all of the library OS's types in the crate that names the
-//! format. They are larger than all of `pollux-native`. In a crate of their own, a debug build need not optimise them.
+//! format. They are larger than all of `pollux-worker`. In a crate of their own, a debug build need not optimise them.
 #![cfg(target_arch = "x86_64")]
 #![forbid(unsafe_code)]
 
 pub mod decoder;
 
-use pollux_native::{Core, StateEncoding};
+use pollux_worker::{Core, StateEncoding};
 use serde::Serialize;
 use std::io::{BufWriter, Write};
 
@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// The `main` function of the runner. Its arguments are the worker's index and the size of the root image.
 pub fn main() -> ! {
-    pollux_native::run_worker(StateEncoding { encode, decode })
+    pollux_worker::run_worker(StateEncoding { encode, decode })
 }
 
 fn encode(core: &Core, writer: &mut dyn Write) -> Result<(), String> {

@@ -65,7 +65,7 @@ fn check_root(test: &ServiceTest<'_>) -> String {
         if !is_x86_64 || !CHECKED.lock().unwrap().insert((name.clone(), bytes.len())) {
             continue;
         }
-        let (positions, uncertain_pages) = pollux_native::patched_positions(&bytes);
+        let (positions, uncertain_pages) = pollux_worker::patched_positions(&bytes);
         let (yielding, patched): (Vec<_>, Vec<_>) = positions.into_iter().partition(|&at| bytes[at as usize] == 0x90);
         let has_opcode = bytes
             .windows(3)

@@ -17,7 +17,10 @@ pub(crate) fn host_facts(config: &Config) -> HostReport {
         versions: SUPPORTED_VERSIONS,
         memory_bytes: config.memory_bytes.unwrap_or(total_bytes / 100 * (100 - MEMORY_RESERVED_PERCENT)),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
-        cpu: pollux_native::host_cpu_features(),
+        #[cfg(target_arch = "x86_64")]
+        cpu: Some(pollux_worker::host_cpu_features()),
+        #[cfg(not(target_arch = "x86_64"))]
+        cpu: None,
         gateway: config.network.gateway.map(|gateway| gateway.ip),
         publish_address: config.network.publish_address,
         has_kvm: pollux_replica::machine::check_kvm().is_ok(),

@@ -18,6 +18,13 @@ use crate::task::Tasks;
 use alloc::format;
 use linux_raw_sys::general::{O_CREAT, O_DIRECTORY, O_EXCL, O_LARGEFILE, O_NOATIME, O_PATH, O_TRUNC, R_OK, W_OK};
 
+/// The flags of the new open file, the mode of its inode, and whether `linkat` may name it.
+pub(crate) struct TmpfileOptions {
+    pub(crate) flags: u32,
+    pub(crate) mode: u32,
+    pub(crate) may_link: bool,
+}
+
 impl FileSystem {
     /// Returns the node to open and whether it is new, after checking that the process may open it with `flags`.
     pub(crate) fn find_or_create(
@@ -79,17 +86,16 @@ impl FileSystem {
         if is_writable(flags) || flags & O_TRUNC != 0 { self.check_not_executing(tasks, ino) } else { Ok(()) }
     }
 
-    /// `O_TMPFILE`. `flags` are those of the new open file.
+    /// `O_TMPFILE`.
     pub(crate) fn open_tmpfile(
         &mut self,
         context: &mut Context,
         tasks: &Tasks,
         pid: u32,
         directory: Node,
-        flags: u32,
-        mode: u32,
-        may_link: bool,
+        options: TmpfileOptions,
     ) -> Result<FileId, Errno> {
+        let TmpfileOptions { flags, mode, may_link } = options;
         if !self.is_directory(directory) {
             return Err(Errno::ENOTDIR);
         }

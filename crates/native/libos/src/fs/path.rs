@@ -78,6 +78,12 @@ impl PathLookup {
     }
 }
 
+/// Which symbolic links a walk follows, and the limits of `openat2`.
+pub(crate) struct WalkOptions {
+    pub(crate) follow: Follow,
+    pub(crate) resolve: Resolve,
+}
+
 impl FileSystem {
     fn root_of(&self, tasks: &Tasks, pid: u32) -> Result<Node, Errno> {
         Ok(tasks.process(pid).ok_or(Errno::ESRCH)?.root)
@@ -146,8 +152,10 @@ impl FileSystem {
             pid,
             start,
             path,
-            if follow { Follow::Always } else { Follow::IfTrailingSlash },
-            Resolve::empty(),
+            WalkOptions {
+                follow: if follow { Follow::Always } else { Follow::IfTrailingSlash },
+                resolve: Resolve::empty(),
+            },
         )
     }
 
@@ -158,9 +166,9 @@ impl FileSystem {
         pid: u32,
         start: Node,
         path: &[u8],
-        follow: Follow,
-        resolve: Resolve,
+        options: WalkOptions,
     ) -> Result<PathLookup, Errno> {
+        let WalkOptions { follow, resolve } = options;
         let is_scoped = resolve.intersects(Resolve::SCOPED);
         let root = if is_scoped { start } else { self.root_of(tasks, pid)? };
         let first_node = |path: &[u8], directory| match path.first() {

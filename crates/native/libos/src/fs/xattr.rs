@@ -79,6 +79,12 @@ impl Vfs {
     }
 }
 
+/// The new value of an attribute, or `None` to remove it, and whether it must exist.
+pub(crate) struct XattrChange {
+    pub(crate) value: Option<Vec<u8>>,
+    pub(crate) flags: XattrFlags,
+}
+
 impl FileSystem {
     /// Checks that a process may read (`R_OK`) or change (`W_OK`) an attribute, and returns the file's inode.
     fn check_xattr_access(
@@ -137,7 +143,7 @@ impl FileSystem {
         Ok(names.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
 
-    /// Sets an attribute, or removes it if `value` is `None`.
+    /// Sets or removes an attribute.
     pub(crate) fn set_xattr(
         &mut self,
         context: &mut Context,
@@ -145,9 +151,9 @@ impl FileSystem {
         pid: u32,
         node: Node,
         name: &[u8],
-        value: Option<Vec<u8>>,
-        flags: XattrFlags,
+        change: XattrChange,
     ) -> Result<(), Errno> {
+        let XattrChange { value, flags } = change;
         if name == CAPABILITY && value.as_deref().is_some_and(|value| FileCapabilities::parse(value).is_none()) {
             return Err(Errno::EINVAL);
         }

@@ -75,6 +75,12 @@ pub(crate) struct PosixQueues {
     by_name: BTreeMap<Vec<u8>, QueueId>,
 }
 
+/// A message of `mq_send`. One with a higher priority is received first.
+pub(crate) struct PosixMessage {
+    pub(crate) priority: u32,
+    pub(crate) text: Vec<u8>,
+}
+
 impl PosixQueues {
     pub(crate) fn find(&self, name: &[u8]) -> Option<QueueId> {
         self.by_name.get(name).copied()
@@ -189,10 +195,10 @@ impl PosixQueues {
         tasks: &mut Tasks,
         fs: &FileSystem,
         id: QueueId,
-        priority: u32,
-        text: Vec<u8>,
+        message: PosixMessage,
         sender: (u32, u32),
     ) -> Result<bool, Errno> {
+        let PosixMessage { priority, text } = message;
         self.drop_stale_registration(context, tasks, fs, id);
         let has_receiver = context.wait_queues.has_waiter(WaitKey::QueueReceiver(id));
         let queue = self.get_mut(id)?;

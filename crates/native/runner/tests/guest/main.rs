@@ -287,7 +287,7 @@ fn restored_machine_continues_like_the_original(_: &str, directory: &Path) {
 
 /// Understands name filters and `--list` as the standard harness does, and ignores other options.
 fn main() -> ExitCode {
-    pollux_native::run_if_guest_process();
+    pollux_worker::run_if_guest_process();
     let (options, filters): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|arg| arg.starts_with('-'));
     let has_option = |option: &str| options.iter().any(|given| given == option);
     let is_selected = |name: &str| {

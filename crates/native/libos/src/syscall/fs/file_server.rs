@@ -10,7 +10,7 @@ use crate::file_transfer::{DATA_BYTES, EntryKind, FileEntry, FileRequest, FileRe
 use crate::fs::attributes::NewTime;
 use crate::fs::contents::FileContents;
 use crate::fs::file::{FileKind, O_RDONLY, O_WRONLY};
-use crate::fs::path::{Follow, PathLookup, Resolve};
+use crate::fs::path::{Follow, PathLookup, Resolve, WalkOptions};
 use crate::fs::permission::MODE_BITS;
 use crate::fs::tree::RenameFlags;
 use crate::fs::vfs::InodeData;
@@ -188,7 +188,14 @@ impl SyscallContext<'_> {
             return Err(Errno::ENAMETOOLONG);
         }
         let root = self.process().root;
-        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, root, path, follow, Resolve::empty())
+        self.os.fs.walk_with(
+            &self.os.context,
+            &self.os.tasks,
+            self.pid,
+            root,
+            path,
+            WalkOptions { follow, resolve: Resolve::empty() },
+        )
     }
 
     fn path_from_root(&self, lookup: &PathLookup) -> Vec<u8> {

@@ -6,6 +6,7 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::FileKind;
+use crate::fs::open::TmpfileOptions;
 use crate::fs::path::{Follow, Resolve};
 use crate::fs::permission::MODE_BITS;
 use crate::fs::vfs::{Device, InodeData, S_IFLNK, S_IFMT};
@@ -108,9 +109,7 @@ impl SyscallContext<'_> {
                 &self.os.tasks,
                 self.pid,
                 lookup.existing_node()?,
-                status_flags,
-                mode,
-                flags & O_EXCL == 0,
+                TmpfileOptions { flags: status_flags, mode, may_link: flags & O_EXCL == 0 },
             )?;
             return Ok(self.install_fd(file, flags & O_CLOEXEC != 0, 0)?);
         }

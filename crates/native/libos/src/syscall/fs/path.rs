@@ -3,7 +3,7 @@
 //! Source: openat(2), path_resolution(7).
 
 use crate::abi::{Errno, abi_flags};
-use crate::fs::path::{Follow, PathLookup, Resolve};
+use crate::fs::path::{Follow, PathLookup, Resolve, WalkOptions};
 use crate::node::Node;
 use crate::syscall::context::SyscallContext;
 use linux_raw_sys::general::AT_FDCWD;
@@ -36,7 +36,7 @@ impl SyscallContext<'_> {
             Some(b'/') if !resolve.contains(Resolve::RESOLVE_IN_ROOT) => self.process().root,
             Some(_) => self.base_directory(fd)?,
         };
-        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, start, &path, follow, resolve)
+        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, start, &path, WalkOptions { follow, resolve })
     }
 
     /// Resolves a path to the directory entry that a syscall creates, renames or removes.

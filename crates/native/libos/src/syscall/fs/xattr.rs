@@ -4,7 +4,7 @@
 
 use super::path::AtFlags;
 use crate::abi::Errno;
-use crate::fs::xattr::XattrFlags;
+use crate::fs::xattr::{XattrChange, XattrFlags};
 use crate::node::Node;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::vec::Vec;
@@ -113,7 +113,14 @@ impl SyscallContext<'_> {
         }
         let value = self.read(addr, size as usize)?;
         let node = self.xattr_node(target)?;
-        self.os.fs.set_xattr(&mut self.os.context, &self.os.tasks, self.pid, node, &name, Some(value), flags)?;
+        self.os.fs.set_xattr(
+            &mut self.os.context,
+            &self.os.tasks,
+            self.pid,
+            node,
+            &name,
+            XattrChange { value: Some(value), flags },
+        )?;
         Ok(0)
     }
 
@@ -126,8 +133,7 @@ impl SyscallContext<'_> {
             self.pid,
             node,
             &name,
-            None,
-            XattrFlags::XATTR_REPLACE,
+            XattrChange { value: None, flags: XattrFlags::XATTR_REPLACE },
         )?;
         Ok(0)
     }

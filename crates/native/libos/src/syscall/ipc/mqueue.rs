@@ -5,7 +5,7 @@
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{FileKind, is_readable, is_writable};
 use crate::ids::QueueId;
-use crate::ipc::mqueue::{Notification, PosixQueue};
+use crate::ipc::mqueue::{Notification, PosixMessage, PosixQueue};
 use crate::ipc::sysv::{IpcPermissions, MODE_BITS};
 use crate::net::address::AF_NETLINK;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -152,8 +152,7 @@ impl SyscallContext<'_> {
             &mut self.os.tasks,
             &self.os.fs,
             id,
-            priority,
-            text,
+            PosixMessage { priority, text },
             (crate::ids::local_id(self.pid), uid),
         )? {
             return Ok(0);

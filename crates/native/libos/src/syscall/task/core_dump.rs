@@ -4,7 +4,7 @@
 
 use crate::abi::Errno;
 use crate::abi::core_file::{FileHeader, ProcessInfo, Segment, ThreadStatus, append_note, user_regs};
-use crate::fs::path::{Follow, Resolve};
+use crate::fs::path::{Follow, Resolve, WalkOptions};
 use crate::ids::{Ino, local_id};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::CORE_DUMPED;
@@ -66,8 +66,7 @@ impl SyscallContext<'_> {
             pid,
             cwd,
             b"core",
-            Follow::Never,
-            Resolve::empty(),
+            WalkOptions { follow: Follow::Never, resolve: Resolve::empty() },
         )?;
         let _ = self.os.fs.remove(&mut self.os.context, &self.os.tasks, pid, &old, false);
         self.os.fs.reap_orphans(&mut self.os.context, self.backend);
@@ -77,8 +76,7 @@ impl SyscallContext<'_> {
             pid,
             cwd,
             b"core",
-            Follow::Never,
-            Resolve::empty(),
+            WalkOptions { follow: Follow::Never, resolve: Resolve::empty() },
         )?;
         let (node, _) = self.os.fs.find_or_create(
             &mut self.os.context,
