@@ -86,7 +86,7 @@ impl Memory {
         self.measurements.request.map(|(_, request)| request)
     }
 
-    /// Schedules no thread until [`Libos::apply_measurement`] wakes `task`.
+    /// Schedules no thread until [`crate::Libos::apply_measurement`] wakes `task`.
     pub(crate) fn request_measurement(
         &mut self,
         context: &mut Context,

@@ -237,7 +237,7 @@ impl Network {
         Ok(())
     }
 
-    /// Starts a TCP connection. Returns the listener if it is local; [`Libos::connect_local`] must then follow.
+    /// Starts a TCP connection. Returns the listener if it is local; [`Network::connect_local`] must then follow.
     ///
     /// A refusal becomes the socket's pending error, as if a reset had arrived.
     pub(crate) fn start_tcp(

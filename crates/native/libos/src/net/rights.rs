@@ -20,7 +20,7 @@ const MAX_IN_FLIGHT: u64 = 1 << 20;
 /// A collection visits every file in flight, so it waits until one socket has closed for every so many of them.
 const FILES_PER_CLOSE: usize = 4;
 
-/// The files of one message. They must be given to [`Libos::take_files`] or [`Libos::discard_messages`].
+/// The files of one message. They must be given to [`Network::take_files`] or [`Network::discard_messages`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Rights {
     files: Vec<FileId>,

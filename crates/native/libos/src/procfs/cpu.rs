@@ -95,7 +95,7 @@ fn cache_files(cpu: u32, [a, b, c, _]: [u32; 4]) -> Option<[(&'static str, Syste
     ])
 }
 
-/// Returns the files of the caches of all CPUs, by path. `cpuid` is as for [`Libos::describe_cpu`].
+/// Returns the files of the caches of all CPUs, by path. `cpuid` is as for [`crate::Libos::describe_cpu`].
 pub(crate) fn all_cache_files(cpus: u32, cpuid: impl Fn(u32, u32) -> [u32; 4]) -> Vec<(String, SystemFile)> {
     let mut all = Vec::new();
     let Some(leaf) = CACHE_LEAVES.into_iter().find(|&leaf| cache_files(0, cpuid(leaf, 0)).is_some()) else {

@@ -14,7 +14,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use linux_raw_sys::net::net_device_flags::{IFF_LOWER_UP, IFF_RUNNING};
 
-/// In the order of [`Libos::interfaces`].
+/// In the order of [`crate::net::Network::interfaces`].
 const INTERFACE_NAMES: [&str; 2] = ["lo", "eth0"];
 /// Events that do not occur on these interfaces.
 const ZERO_COUNTERS: [&str; 9] = [

@@ -192,7 +192,7 @@ impl<'a> SyscallContext<'a> {
         }
     }
 
-    /// Pages in accessible bytes. See [`Libos::page_in_range`].
+    /// Pages in accessible bytes. See [`crate::mm::Memory::page_in_range`].
     #[inline]
     pub(crate) fn page_in(&mut self, addr: u64, len: u64) -> Result<(), Errno> {
         if !self.os.fs.has_paged_files() || len == 0 {

@@ -5,7 +5,7 @@
 //! code meanwhile, and their registers are unknown.
 //!
 //! Invariant: nothing here changes the registers of another CPU's task. That CPU is marked as *interrupted* instead, and
-//! the backend makes it call [`Libos::poll`].
+//! the backend makes it call [`crate::Libos::poll`].
 
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::context::Context;

@@ -68,7 +68,7 @@ pub(crate) struct Quantum {
 /// The end of a CPU's quantum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Preemption {
-    /// The CPU that must then call [`Libos::tick`].
+    /// The CPU that must then call [`crate::Libos::tick`].
     pub cpu: usize,
     /// It may be in the past.
     pub time: VirtTime,

@@ -516,7 +516,7 @@ impl FileSystem {
         self.disks.list.iter().any(|disk| !disk.is_mounted)
     }
 
-    /// Returns how many bytes may be written after one call of [`Libos::throttle_writes`].
+    /// Returns how many bytes may be written after one call of [`Self::throttle_writes`].
     pub(crate) fn max_write_bytes(&self) -> u64 {
         (self.disks.cache.max_dirty_pages() * PAGE).min(1 << 20)
     }
