@@ -14,7 +14,9 @@ const EXEMPT: [&str; 2] = ["tests", "xtask"];
 /// The generated crate that unifies features.
 const WORKSPACE_HACK: &str = "pollux-workspace-hack";
 /// The directories below `crates/`, from the lowest layer to the highest.
-const LAYERS: [&str; 8] = ["core", "base", "native", "vm", "observe", "host", "apps", "dev"];
+const LAYERS: [&str; 9] = ["core", "base", "native", "vm", "observe", "host", "apps", "kubernetes", "dev"];
+/// The one dependency on a later layer: the `pollux` command contains the processes of a pod.
+const EXCEPTION: (&str, &str) = ("pollux", "pollux-agent");
 
 /// For each module, those that it depends on.
 pub(super) type Edges = BTreeMap<String, BTreeSet<String>>;
@@ -78,6 +80,7 @@ pub(crate) fn check_layers(metadata: &Metadata) -> Problems {
             let other = metadata.packages.iter().find(|other| other.name == dependency.name);
             if let Some(other_layer) = other.and_then(layer)
                 && other_layer > own_layer
+                && (package.name.as_str(), dependency.name.as_str()) != EXCEPTION
             {
                 problems.push(format!(
                     "{}: a crate in `{}` must not depend on {}, which is in the higher layer `{}`",
