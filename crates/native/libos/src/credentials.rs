@@ -241,7 +241,7 @@ impl Credentials {
     /// Returns whether the thread may read the memory and descriptors of `target` (ptrace(2), "access mode checking").
     pub(crate) fn may_inspect(&self, target: &Self, is_dumpable: bool) -> bool {
         let has_more_privileges = target.capabilities.permitted & !self.capabilities.permitted != 0;
-        self.has(CAP_SYS_PTRACE) || self.has_same_identity(target) && is_dumpable && !has_more_privileges
+        self.has(CAP_SYS_PTRACE) || (self.has_same_identity(target) && is_dumpable && !has_more_privileges)
     }
 
     /// Returns whether the real, effective and saved IDs of `target` all equal this thread's real IDs.
@@ -274,7 +274,7 @@ impl Credentials {
             return Err(Errno::EPERM);
         }
         let new_effective = if effective == KEEP_ID { old.effective } else { effective };
-        let updates_saved = real != KEEP_ID || effective != KEEP_ID && effective != old.real;
+        let updates_saved = real != KEEP_ID || (effective != KEEP_ID && effective != old.real);
         self.set_three_ids(kind, [real, effective, if updates_saved { new_effective } else { KEEP_ID }])
     }
 
@@ -406,7 +406,7 @@ impl Credentials {
             return Err(Errno::EPERM);
         }
         // A set-user-ID-root program with file capabilities gets only those.
-        let is_root = new.uid.real == 0 || new.uid.effective == 0 && file.capabilities.is_none();
+        let is_root = new.uid.real == 0 || (new.uid.effective == 0 && file.capabilities.is_none());
         if is_root && !self.secure_bits.contains(SecureBits::NOROOT) {
             permitted = old.bounding | old.inheritable;
             is_effective |= new.uid.effective == 0;
@@ -420,7 +420,7 @@ impl Credentials {
             ids.fs = ids.effective;
         }
         let ambient = if is_set_id || file.capabilities.is_some() { 0 } else { old.ambient };
-        let is_secure = is_set_id || new.uid.real != 0 && (is_effective || permitted & !ambient != 0);
+        let is_secure = is_set_id || (new.uid.real != 0 && (is_effective || permitted & !ambient != 0));
         permitted |= ambient;
         let effective = if is_effective { permitted } else { ambient };
         new.capabilities = Capabilities { effective, permitted, ambient, ..old };

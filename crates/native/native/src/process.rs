@@ -151,7 +151,7 @@ impl WorkerPool {
     /// `memory`.
     pub(crate) fn start(memory: File, files: WorkerFiles, options: PoolOptions) -> Result<Self, BuildError> {
         let PoolOptions { kind, cpus, preserves_file } = options;
-        if !(1..=pollux_libos::MAX_CPUS).contains(&cpus) || cpus > 1 && kind == PoolKind::Forked {
+        if !(1..=pollux_libos::MAX_CPUS).contains(&cpus) || (cpus > 1 && kind == PoolKind::Forked) {
             return Err(BuildError::Rejected(format!("cannot start a machine with {cpus} CPUs")));
         }
         let cpus = cpus as usize;

@@ -33,7 +33,7 @@ impl Sample {
     fn is_stalled_since(&self, previous: &Self) -> bool {
         let is_awaited = self.timeouts > previous.timeouts;
         let has_progressed = self.responses > previous.responses || self.cpu_ticks != previous.cpu_ticks;
-        !has_progressed && (matches!(self.state, 'T' | 't') || is_awaited && self.state != 'R')
+        !has_progressed && (matches!(self.state, 'T' | 't') || (is_awaited && self.state != 'R'))
     }
 }
 

@@ -60,7 +60,7 @@ impl WorkerMemory {
             }
             let cpu_time = pollux_runner_interface::sys::cpu_time(Some(pid));
             let used = cpu_time.saturating_sub(sample.cpu_time);
-            if sample.pid != pid || used >= SAMPLE_CPU_TIME || turn == 0 && !used.is_zero() {
+            if sample.pid != pid || used >= SAMPLE_CPU_TIME || (turn == 0 && !used.is_zero()) {
                 // A worker that has exited uses no memory.
                 let status = read_status(pid).unwrap_or_default();
                 let page_table_bytes = size_in(&status, "VmPTE:");

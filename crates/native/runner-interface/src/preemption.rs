@@ -215,8 +215,8 @@ impl PreemptionPolicy {
         });
         let is_repeated = self.preempted_at.replace(now).is_some_and(|at| now - at < REPEAT_WINDOW + elapsed);
         let tracks = !has_counter
-            || is_repeated && bytes > 0 && dirty_pages.is_some()
-            || is_repeated && elapsed > MIN_TIME_SLICE;
+            || (is_repeated && bytes > 0 && dirty_pages.is_some())
+            || (is_repeated && elapsed > MIN_TIME_SLICE);
         self.is_tracking |= tracks;
         tracks
     }

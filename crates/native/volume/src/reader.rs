@@ -231,7 +231,7 @@ impl VolumeReader {
             let is_next = (header.sequence_number, header.offset) == (tail.sequence_number, tail.offset);
             // The initial superblock has no volume ID. If a log exists anyway, the superblock with the ID was
             // corrupted.
-            let is_match = header.volume_id == superblock.id || superblock.id == 0 && header.sequence_number == 1;
+            let is_match = header.volume_id == superblock.id || (superblock.id == 0 && header.sequence_number == 1);
             is_next && is_match && header.generation == superblock.generation
         });
         let Some(header) = header else { return self.handle_log_end() };
@@ -277,7 +277,7 @@ impl VolumeReader {
         // An unused volume must be all zeros.
         let is_new = position.superblock.id == 0;
         if position.tail.sequence_number <= position.superblock.last_durable
-            || is_new && self.buffer.iter().any(|&byte| byte != 0)
+            || (is_new && self.buffer.iter().any(|&byte| byte != 0))
         {
             return Err(Corruption { offset: position.tail.offset, reason: "log is corrupt" });
         }

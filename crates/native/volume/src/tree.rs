@@ -164,7 +164,8 @@ impl VolumeTree {
 
     fn set_metadata(&mut self, id: u64, kept_pages: u64, meta: &FileMetadata) -> Result<(), &'static str> {
         let is_valid_type = matches!(meta.mode >> 12, 1 | 2 | 4 | 6 | 8 | 10 | 12);
-        if !(ROOT..1 << ID_BITS).contains(&id) || !is_valid_type || meta.mode >> 12 == 8 && meta.size > MAX_FILE_SIZE {
+        if !(ROOT..1 << ID_BITS).contains(&id) || !is_valid_type || (meta.mode >> 12 == 8 && meta.size > MAX_FILE_SIZE)
+        {
             return Err("invalid inode number, file type or file size");
         }
         let Some(node) = self.nodes.get_mut(&id) else {

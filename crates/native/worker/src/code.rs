@@ -298,7 +298,7 @@ pub(crate) fn find_sites(
     let mut cursor = 0;
     let mut judged = (0, 0);
     for_each_match(code, range, |opcode, trap, reads_counter| {
-        let can_fault = reads_counter || trap == CPUID && faulting.covers_cpuid;
+        let can_fault = reads_counter || (trap == CPUID && faulting.covers_cpuid);
         if can_fault && faulting.is_required {
             return;
         }

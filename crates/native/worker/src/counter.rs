@@ -148,8 +148,8 @@ pub(crate) fn reads_thread_state(instruction: &Instruction) -> bool {
 
 /// Returns whether an instruction that reads the thread's state is the poll of the interpreter, or of a method's return.
 fn is_whole_poll(instruction: &Instruction) -> bool {
-    instruction.code() == Code::Test_rm8_imm8 && instruction.immediate8() == 1
-        || instruction.code() == Code::Cmp_r64_rm64 && instruction.op0_register() == Register::RSP
+    (instruction.code() == Code::Test_rm8_imm8 && instruction.immediate8() == 1)
+        || (instruction.code() == Code::Cmp_r64_rm64 && instruction.op0_register() == Register::RSP)
 }
 
 /// Returns the register with the polling page's address, if the instruction is the poll of a compiled loop.

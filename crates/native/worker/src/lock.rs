@@ -29,7 +29,7 @@ pub(crate) fn lock(word: &AtomicU32) {
     let mut spins = 0;
     loop {
         let state = word.load(Relaxed);
-        if state == FREE || state == RESERVED && has_slept {
+        if state == FREE || (state == RESERVED && has_slept) {
             // A worker that was woken must wake the next.
             if replace(word, state, if has_slept { CONTENDED } else { LOCKED }) {
                 return;

@@ -246,7 +246,7 @@ impl FileSystem {
             && (self.resolve_magic_link(tasks, link).is_some()
                 || self.link_target(tasks, link).is_some_and(|target| target.starts_with(b"/")));
         if resolve.contains(Resolve::RESOLVE_NO_SYMLINKS)
-            || is_magic && resolve.contains(Resolve::RESOLVE_NO_MAGICLINKS)
+            || (is_magic && resolve.contains(Resolve::RESOLVE_NO_MAGICLINKS))
         {
             return Err(Errno::ELOOP);
         }

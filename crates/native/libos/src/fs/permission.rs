@@ -52,8 +52,8 @@ impl Permissions {
         let only_reads = if self.is_directory() { access & W_OK == 0 } else { access == R_OK };
         let may_override = self.is_directory() || access & X_OK == 0 || self.mode & EXECUTE_BITS != 0;
         let is_allowed = granted & access == access
-            || only_reads && who.has(CAP_DAC_READ_SEARCH)
-            || may_override && who.has(CAP_DAC_OVERRIDE);
+            || (only_reads && who.has(CAP_DAC_READ_SEARCH))
+            || (may_override && who.has(CAP_DAC_OVERRIDE));
         if is_allowed { Ok(()) } else { Err(Errno::EACCES) }
     }
 

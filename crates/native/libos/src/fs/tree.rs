@@ -240,7 +240,7 @@ impl FileSystem {
         let is_directory = |ino| self.vfs.directory(ino).is_ok();
         // The file whose type the target's name must suit.
         let at_target = if exchanges { existing.unwrap_or(ino) } else { ino };
-        if source.must_be_directory && !is_directory(ino) || target.must_be_directory && !is_directory(at_target) {
+        if (source.must_be_directory && !is_directory(ino)) || (target.must_be_directory && !is_directory(at_target)) {
             return Err(Errno::ENOTDIR);
         }
         if is_directory(ino) && self.vfs.is_within(new.0, ino) {

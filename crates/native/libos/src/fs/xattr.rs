@@ -100,8 +100,8 @@ impl FileSystem {
         let file = Permissions::from(self.stat(context, tasks, node)?);
         let writes = access == W_OK;
         let kind = file.mode & S_IFMT;
-        let is_hidden = name.starts_with(TRUSTED) && !who.has(CAP_SYS_ADMIN)
-            || name.starts_with(USER) && !matches!(kind, S_IFREG | S_IFDIR);
+        let is_hidden = (name.starts_with(TRUSTED) && !who.has(CAP_SYS_ADMIN))
+            || (name.starts_with(USER) && !matches!(kind, S_IFREG | S_IFDIR));
         if is_hidden {
             return Err(if writes { Errno::EPERM } else { Errno::ENODATA });
         }

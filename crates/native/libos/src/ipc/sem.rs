@@ -125,7 +125,7 @@ impl Semaphores {
             let initial = set.semaphores.get(usize::from(index)).ok_or(Errno::EFBIG)?.value;
             let value = values.entry(index).or_insert(initial);
             *value = value.checked_add(delta).ok_or(Errno::ERANGE)?;
-            if *value < 0 || delta == 0 && *value != 0 {
+            if *value < 0 || (delta == 0 && *value != 0) {
                 if u32::from(flags) & IPC_NOWAIT != 0 {
                     return Err(Errno::EAGAIN);
                 }

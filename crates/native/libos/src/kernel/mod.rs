@@ -229,7 +229,7 @@ impl Libos {
     #[must_use]
     pub fn has_pending_work(&self) -> bool {
         let has_work = self.tasks.has_runnable() || self.exec_agent.has_pending_exec() || self.containers.needs_poll();
-        self.fs.disks_need_poll() || self.aio.has_woken_polls() || has_work && self.may_run()
+        self.fs.disks_need_poll() || self.aio.has_woken_polls() || (has_work && self.may_run())
     }
 
     /// Returns whether the machine has booted and is not exiting.

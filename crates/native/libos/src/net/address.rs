@@ -100,7 +100,7 @@ impl Ip {
 
     /// Returns whether this is an IPv6 address, unicast or multicast, that means something only on one link.
     pub(crate) fn is_link_local(&self) -> bool {
-        matches!(self.0, [0xfe, 0x80..=0xbf, ..]) || self.0[0] == 0xff && self.0[1] & 0xf == 2
+        matches!(self.0, [0xfe, 0x80..=0xbf, ..]) || (self.0[0] == 0xff && self.0[1] & 0xf == 2)
     }
 
     pub(crate) fn is_loopback(&self) -> bool {

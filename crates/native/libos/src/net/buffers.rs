@@ -53,7 +53,7 @@ impl Socket {
     /// An empty queue takes a message of any size.
     pub(super) fn has_space(&self, bytes: usize, capacity: usize) -> bool {
         self.recv_queue.is_empty()
-            || self.recv_queue_bytes + bytes <= capacity && self.recv_queue.len() < capacity / BYTES_PER_MESSAGE
+            || (self.recv_queue_bytes + bytes <= capacity && self.recv_queue.len() < capacity / BYTES_PER_MESSAGE)
     }
 
     pub(super) fn is_writable_with(&self, capacity: usize) -> bool {

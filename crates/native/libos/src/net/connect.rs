@@ -19,10 +19,11 @@ impl Socket {
     fn conflicts_with(&self, ip: Ip, other: &Self) -> bool {
         let Some(other_ip) = other.ip() else { return false };
         let covers = |socket: &Self, wide: Ip, narrow: Ip| {
-            wide.is_any() && (wide.is_v4() == narrow.is_v4() || !wide.is_v4() && !socket.is_v6_only())
+            wide.is_any() && (wide.is_v4() == narrow.is_v4() || (!wide.is_v4() && !socket.is_v6_only()))
         };
         let both = |name| self.options.is_on(SOL_SOCKET, name) && other.options.is_on(SOL_SOCKET, name);
-        let may_share = both(SO_REUSEPORT) && self.owner == other.owner || both(SO_REUSEADDR) && !other.is_listening();
+        let may_share =
+            (both(SO_REUSEPORT) && self.owner == other.owner) || (both(SO_REUSEADDR) && !other.is_listening());
         let shares_device = self.options.device == 0 || other.options.allows_interface(self.options.device);
         shares_device && (ip == other_ip || covers(self, ip, other_ip) || covers(other, other_ip, ip)) && !may_share
     }
@@ -72,7 +73,7 @@ impl Network {
         let is_free_bind = socket.options.is_on(SOL_IP, IP_FREEBIND) || socket.options.is_on(SOL_IPV6, IPV6_FREEBIND);
         let receives_groups = matches!(socket.port_space(), SOCK_DGRAM | SOCK_RAW);
         let is_available =
-            self.is_local_address(context, ip) || is_free_bind || receives_groups && self.is_group_address(ip);
+            self.is_local_address(context, ip) || is_free_bind || (receives_groups && self.is_group_address(ip));
         if !is_available {
             return Err(Errno::EADDRNOTAVAIL);
         }
@@ -80,7 +81,7 @@ impl Network {
             self.socket_mut(id)?.local = Address::Inet(ip, protocol);
             return Ok(());
         }
-        if socket.local != Address::None || socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() {
+        if socket.local != Address::None || (socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only()) {
             return Err(Errno::EINVAL);
         }
         self.check_port(id, ip, port)?;
@@ -220,7 +221,7 @@ impl Network {
         socket.remote = remote;
         socket.has_lost_peer = false;
         // Unread messages of the previous peer are discarded. If that peer is connected to this socket, it sees a reset.
-        if (had_lost_peer || old != Transport::None && old != transport) && !socket.recv_queue.is_empty() {
+        if (had_lost_peer || (old != Transport::None && old != transport)) && !socket.recv_queue.is_empty() {
             let discarded = socket.take_queue();
             self.discard_messages(context, discarded);
             if let Transport::Peer(peer) = old

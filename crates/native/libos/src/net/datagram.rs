@@ -142,7 +142,7 @@ impl Network {
             return Ok(Route { header, interface, is_local: is_own || self.is_broadcast(to), uses_nic: !is_own });
         }
         let interface = options.interface.unwrap_or_else(|| self.multicast_interface(context, socket, to, source));
-        if from.is_v4() != to.is_v4() || from.is_loopback() && interface != LOOPBACK_INDEX {
+        if from.is_v4() != to.is_v4() || (from.is_loopback() && interface != LOOPBACK_INDEX) {
             return Err(Errno::EINVAL);
         }
         let (level, name) = if to.is_v4() { (SOL_IP, IP_MULTICAST_LOOP) } else { (SOL_IPV6, IPV6_MULTICAST_LOOP) };
@@ -174,7 +174,7 @@ impl Network {
         let mode = if is_v4 { options.get(SOL_IP, IP_MTU_DISCOVER) } else { options.get(SOL_IPV6, IPV6_MTU_DISCOVER) };
         let mode = mode.unwrap_or(0) as u32;
         let must_fit =
-            matches!(mode, IP_PMTUDISC_DO | IP_PMTUDISC_PROBE) || !is_v4 && options.is_on(SOL_IPV6, IPV6_DONTFRAG);
+            matches!(mode, IP_PMTUDISC_DO | IP_PMTUDISC_PROBE) || (!is_v4 && options.is_on(SOL_IPV6, IPV6_DONTFRAG));
         let mtu = routes.path_mtu(header.to, context.now.0);
         if must_fit && header_len(header.to) + payload_len > mtu {
             if options.wants_errors(header.to) {
@@ -209,7 +209,7 @@ impl Network {
     ) -> bool {
         let is_memory_short = context.is_memory_short;
         let Ok(socket) = self.socket_mut(id) else { return false };
-        if !socket.has_space(bytes.len(), socket.datagram_capacity()) || is_memory_short && socket.has_backlog() {
+        if !socket.has_space(bytes.len(), socket.datagram_capacity()) || (is_memory_short && socket.has_backlog()) {
             socket.dropped += 1;
             return false;
         }

@@ -48,7 +48,7 @@ impl Network {
             return Err(Errno::EMSGSIZE);
         }
         let is_echo_request = bytes.len() >= HEADER_LEN && bytes.starts_with(&[version.echo_request, 0]);
-        if is_ping && !is_echo_request || bytes.len() < MIN_MESSAGE_BYTES || !socket.has_version_of(to) {
+        if (is_ping && !is_echo_request) || bytes.len() < MIN_MESSAGE_BYTES || !socket.has_version_of(to) {
             return Err(Errno::EINVAL);
         }
         let route = self.route_datagram(context, socket, to.or_loopback(), version.protocol, options)?;

@@ -170,7 +170,7 @@ impl Network {
             return Ok(());
         };
         let v4_count = socket.groups.keys().filter(|joined| joined.ip.is_v4()).count();
-        let is_full = self.members.len() >= MAX_MEMBERSHIPS || group.ip.is_v4() && v4_count >= IGMP_MAX_MEMBERSHIPS;
+        let is_full = self.members.len() >= MAX_MEMBERSHIPS || (group.ip.is_v4() && v4_count >= IGMP_MAX_MEMBERSHIPS);
         if is_full && !socket.groups.contains_key(&group) {
             return Err(Errno::ENOBUFS);
         }

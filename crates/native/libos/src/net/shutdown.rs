@@ -163,7 +163,7 @@ impl Network {
                 });
             }
             _ if socket.kind == SOCK_DGRAM => {}
-            _ if is_unconnected || socket.is_local_tcp() && socket.is_fully_closed() => return Err(Errno::ENOTCONN),
+            _ if is_unconnected || (socket.is_local_tcp() && socket.is_fully_closed()) => return Err(Errno::ENOTCONN),
             _ => {}
         }
         socket.is_read_shut |= reads;

@@ -249,7 +249,7 @@ impl Socket {
     pub(super) fn is_bound_to(&self, to: Ip) -> bool {
         // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
         self.ip().is_some_and(|ip| {
-            ip == to || ip.is_any() && (ip.is_v4() == to.is_v4() || !ip.is_v4() && !self.is_v6_only())
+            ip == to || (ip.is_any() && (ip.is_v4() == to.is_v4() || (!ip.is_v4() && !self.is_v6_only())))
         })
     }
 

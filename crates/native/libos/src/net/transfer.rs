@@ -58,8 +58,8 @@ impl Socket {
             let is_separate = previous.replace(message).is_some_and(|previous| {
                 max == 0
                     || !previous.rights.is_empty()
-                    || previous.envelope.credentials != message.envelope.credentials
-                        && self.options.is_on(SOL_SOCKET, SO_PASSCRED)
+                    || (previous.envelope.credentials != message.envelope.credentials
+                        && self.options.is_on(SOL_SOCKET, SO_PASSCRED))
             });
             let len = message.bytes.len().min(max);
             max -= len;
@@ -131,7 +131,7 @@ impl Network {
             return Err(if socket.family == AF_UNIX && is_stream { Errno::EINVAL } else { Errno::ENOTCONN });
         }
         if socket.recv_queue.is_empty() {
-            let is_finished = socket.peer_finished || socket.is_read_shut && socket.kind != SOCK_DGRAM;
+            let is_finished = socket.peer_finished || (socket.is_read_shut && socket.kind != SOCK_DGRAM);
             return Ok(is_finished.then(Message::default));
         }
         if peek {
@@ -334,7 +334,7 @@ impl Network {
             _ if receiver.is_read_shut => return receiver.check_sender(id, kind).and(Err(Errno::EPIPE)),
             _ => receiver.check_sender(id, kind).map(|()| bytes.len())?,
         };
-        if !receiver.has_space(len, capacity) || len == 0 && kind == SOCK_STREAM {
+        if !receiver.has_space(len, capacity) || (len == 0 && kind == SOCK_STREAM) {
             receiver.was_full = true;
             return Ok(None);
         }

@@ -338,7 +338,7 @@ impl Containers {
     pub(crate) fn mark_container_exited(&mut self, context: &Context, index: usize, status: i32) {
         let container = &mut self.list[index];
         let policy = context.config.containers[index].restart;
-        let restarts = policy == RestartPolicy::Always || policy == RestartPolicy::OnFailure && status != 0;
+        let restarts = policy == RestartPolicy::Always || (policy == RestartPolicy::OnFailure && status != 0);
         container.report.phase = match container.request {
             Some(Request::Stop) => Phase::Stopped,
             _ if self.shutdown.is_some() => Phase::Exited,
@@ -374,7 +374,7 @@ impl Containers {
     fn exit_if_containers_are_done(&mut self) {
         let is_shutting_down = self.shutdown.is_some();
         let is_done = |container: &Container| {
-            container.report.phase == Phase::Exited || is_shutting_down && !container.is_running()
+            container.report.phase == Phase::Exited || (is_shutting_down && !container.is_running())
         };
         if self.exit_status.is_none() && self.list.iter().all(is_done) {
             let has_failed = |container: &&Container| {

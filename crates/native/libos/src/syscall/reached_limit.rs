@@ -37,7 +37,7 @@ impl SyscallContext<'_> {
             (Errno::ENOMEM, __NR_mmap | __NR_mprotect | __NR_mremap | __NR_munmap) => {
                 let is_shared = number == __NR_mmap && args[3] as u32 & MAP_SHARED != 0;
                 let has_many_objects = self.os.fs.objects().len() + 1 >= crate::MAX_OBJECTS;
-                let is_reached = self.address_space().vmas.len() >= MAX_MAP_COUNT || is_shared && has_many_objects;
+                let is_reached = self.address_space().vmas.len() >= MAX_MAP_COUNT || (is_shared && has_many_objects);
                 is_reached.then_some(LimitKind::Mappings)
             }
             (Errno::ENOSPC, __NR_open | __NR_openat) if self.os.terminals.has_all_ptys() => Some(LimitKind::Terminals),

@@ -21,7 +21,7 @@ impl Tasks {
         let info = ChildEvent::Exited(status).info(child.exit_signal, child);
         let action = self.processes.get(&parent).map(|parent| parent.action(SIGCHLD)).unwrap_or_default();
         let is_ignored = info.signal == SIGCHLD && action.handler == SIG_IGN;
-        if is_ignored || info.signal == SIGCHLD && action.has_flag(SA_NOCLDWAIT) {
+        if is_ignored || (info.signal == SIGCHLD && action.has_flag(SA_NOCLDWAIT)) {
             self.processes.remove(&pid);
         }
         if signal::bit(info.signal) != 0 && !is_ignored {

@@ -79,7 +79,7 @@ impl Limits {
             return Err(Errno::EINVAL);
         }
         let limit = self.0.get_mut(resource as usize).ok_or(Errno::EINVAL)?;
-        if new.hard > limit.hard && !may_raise || resource == RLIMIT_NOFILE && new.hard > MAX_FDS {
+        if (new.hard > limit.hard && !may_raise) || (resource == RLIMIT_NOFILE && new.hard > MAX_FDS) {
             return Err(Errno::EPERM);
         }
         *limit = new;

@@ -64,7 +64,7 @@ impl SigAction {
     }
 
     pub(crate) fn ignores(&self, signal: u32) -> bool {
-        self.handler == SIG_IGN || self.handler == SIG_DFL && bit(signal) & IGNORED_BY_DEFAULT != 0
+        self.handler == SIG_IGN || (self.handler == SIG_DFL && bit(signal) & IGNORED_BY_DEFAULT != 0)
     }
 }
 
@@ -171,7 +171,7 @@ impl PendingSignals {
             return false;
         }
         let may_repeat =
-            info.timer().is_some() && self.len < 2 * MAX_QUEUED_SIGNALS || info.signal >= SIGRTMIN && !is_full;
+            (info.timer().is_some() && self.len < 2 * MAX_QUEUED_SIGNALS) || (info.signal >= SIGRTMIN && !is_full);
         if !is_pending || may_repeat {
             self.set |= bit(info.signal);
             self.len += 1;

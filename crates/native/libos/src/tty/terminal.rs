@@ -258,7 +258,7 @@ impl Terminal {
     fn echo(&mut self, byte: u8) {
         if byte != b'\n' {
             self.echo_literal(byte);
-        } else if self.has_lflag(ECHO) || self.has_lflag(ECHONL) && self.has_lflag(ICANON) {
+        } else if self.has_lflag(ECHO) || (self.has_lflag(ECHONL) && self.has_lflag(ICANON)) {
             self.write_output(b"\n");
         }
     }

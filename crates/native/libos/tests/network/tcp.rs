@@ -57,7 +57,7 @@ fn request_and_response_cost_one_frame_each() {
                 }
             }
             assert!(
-                round < 5 || frame_count == 1 && !machines[to].os.has_output(),
+                round < 5 || (frame_count == 1 && !machines[to].os.has_output()),
                 "round {round}: {frame_count} frames"
             );
         }

@@ -164,7 +164,7 @@ impl NativeMachine {
 
     /// Returns whether a change of counters waits for a step boundary.
     pub(super) fn has_counter_change(&self, now: Instant) -> bool {
-        self.computations.site.is_some() || self.policy.have_counters_expired(now) && self.report.detached.is_empty()
+        self.computations.site.is_some() || (self.policy.have_counters_expired(now) && self.report.detached.is_empty())
     }
 
     /// Returns the thread for which a counter waits, if it is detached. Its code must not change until its next step.
@@ -219,13 +219,13 @@ impl NativeMachine {
         if readers == LogReaders::None {
             return force.then(|| self.begin_preemption(false, 0))?;
         }
-        let must_end = computation.is_contended || readers == LogReaders::Backup && time >= MAX_REPLAYED_STEP;
+        let must_end = computation.is_contended || (readers == LogReaders::Backup && time >= MAX_REPLAYED_STEP);
         let was_detached_too_long = computation.was_detached && is_overdue;
         if !(must_end || force || was_detached_too_long) {
             return None;
         }
         // A thread was detached because others had work, and they will have more.
-        let could_stay_parallel = computation.should_detach || computation.was_detached && !computation.is_contended;
+        let could_stay_parallel = computation.should_detach || (computation.was_detached && !computation.is_contended);
         let stays_parallel = could_stay_parallel && self.computations.is_state_small;
         if (must_end || was_detached_too_long) && !stays_parallel && time >= COUNT_AFTER {
             self.search_counter_site(computation, was_detached_too_long && could_stay_parallel, now);

@@ -119,7 +119,7 @@ impl NativeMachine {
         match self.report.reason {
             RunnerStop::Halted => false,
             _ if self.transfer.is_some() => false,
-            reason => !self.inputs.is_empty() || reason == RunnerStop::Limit && until > self.steps,
+            reason => !self.inputs.is_empty() || (reason == RunnerStop::Limit && until > self.steps),
         }
     }
 
@@ -271,7 +271,7 @@ impl NativeMachine {
     }
 
     fn accept_report(&mut self, mut report: RunReport, Run { until, started, suspends, .. }: Run, now: Instant) {
-        if report.steps < self.steps || report.steps > until.max(self.steps) && !self.is_parallel() {
+        if report.steps < self.steps || (report.steps > until.max(self.steps) && !self.is_parallel()) {
             self.pool.abort("invalid step count");
         }
         let start_time = self.time();

@@ -19,8 +19,8 @@ const MAX_REMAINING_ITERATIONS: usize = 8192;
 fn leaves_guest(instruction: &Instruction) -> bool {
     instruction.flow_control() == FlowControl::Interrupt
         || matches!(instruction.mnemonic(), Mnemonic::Syscall | Mnemonic::Sysenter)
-        || instruction.memory_base() == Register::None
-            && [PC_ADDRESS, STUB_INDEX_ADDRESS, LEAVE_ADDRESS].contains(&instruction.memory_displacement32())
+        || (instruction.memory_base() == Register::None
+            && [PC_ADDRESS, STUB_INDEX_ADDRESS, LEAVE_ADDRESS].contains(&instruction.memory_displacement32()))
 }
 
 impl Core {
@@ -68,7 +68,7 @@ impl Core {
     /// that iteration, or `first` for any other instruction.
     pub(super) fn finish_iterations(&mut self, first: Trap) -> Trap {
         let instruction = self.next_instruction();
-        if !instruction.is_string_instruction() || !instruction.has_rep_prefix() && !instruction.has_repne_prefix() {
+        if !instruction.is_string_instruction() || (!instruction.has_rep_prefix() && !instruction.has_repne_prefix()) {
             return first;
         }
         for _ in 0..MAX_REMAINING_ITERATIONS {

@@ -80,7 +80,7 @@ impl Platform {
         let mut ranges = Vec::new();
         let mut total = 0;
         for (range, region) in self.regions_of(self.space)?.iter() {
-            if !region.effective_protection().write || shared_only && region.object.is_none() {
+            if !region.effective_protection().write || (shared_only && region.object.is_none()) {
                 continue;
             }
             let backed = region.offset..region.offset + self.backed_len(&range, region);

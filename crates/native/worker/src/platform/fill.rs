@@ -30,7 +30,7 @@ impl Platform {
     /// map it.
     pub(super) fn fill_for_protection(&mut self, range: &Range<u64>, region: &Region) {
         // Code is patched through the file.
-        if region.protection.execute || region.protection.write && range.end - range.start < MIN_UNTOUCHED_BYTES {
+        if region.protection.execute || (region.protection.write && range.end - range.start < MIN_UNTOUCHED_BYTES) {
             self.take_untouched(range, region);
         }
     }

@@ -392,10 +392,10 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
     // A jump to an invalid address, such as null, is a guest fault and must not kill this process.
     let is_wild_jump = LOW_STUBS.contains(&pc)
         || HIGH_STUBS.contains(&pc)
-        || trap.number == PAGE_FAULT && trap.addr == pc
-        || trap.number == DEBUG_TRAP && pc < LOW_STUBS.end;
+        || (trap.number == PAGE_FAULT && trap.addr == pc)
+        || (trap.number == DEBUG_TRAP && pc < LOW_STUBS.end);
     if is_guest_address(pc)
-        || signal != STOP_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED
+        || (signal != STOP_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED)
     {
         for (register, addr) in GREGS_ORDER.iter().enumerate() {
             context.regs.general[register] = word(*addr);

@@ -281,8 +281,8 @@ fn preserve_chunk(start: usize) -> bool {
     // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
     rustix::io::pread(file, &mut flag, PRESERVED_FLAGS + offset / CHUNK) == Ok(1)
         && (flag[0] != 0
-            || rustix::io::pwrite(file, bytes, PRESERVED + offset) == Ok(bytes.len())
-                && rustix::io::pwrite(file, &[1], PRESERVED_FLAGS + offset / CHUNK) == Ok(1))
+            || (rustix::io::pwrite(file, bytes, PRESERVED + offset) == Ok(bytes.len())
+                && rustix::io::pwrite(file, &[1], PRESERVED_FLAGS + offset / CHUNK) == Ok(1)))
 }
 
 /// Returns the page at `addr`. In a sequence of writes, returns twice as many as the last time, up to `limit`.
@@ -309,7 +309,7 @@ pub(super) fn handle_write_fault(addr: usize) -> bool {
         tracking::record(WriteKind::Opened, file_offset(pages.start)..file_offset(pages.end));
     }
     // At the host's limit of mappings, protecting everything merges them again.
-    set_writable(pages.clone(), true) || protect_all() && set_writable(pages, true)
+    set_writable(pages.clone(), true) || (protect_all() && set_writable(pages, true))
 }
 
 /// Makes a buffer writable for the host's kernel, whose writes raise no signal.

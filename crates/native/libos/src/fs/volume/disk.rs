@@ -502,7 +502,7 @@ impl FileSystem {
     }
 
     pub(crate) fn disks_need_poll(&self) -> bool {
-        self.disks.needs_poll || !self.disks.cache.reads.is_empty() && self.disks.has_room()
+        self.disks.needs_poll || (!self.disks.cache.reads.is_empty() && self.disks.has_room())
     }
 
     /// Returns what a task waits for after [`Errno::WAIT_FOR_DISK`]. If an earlier miss has been ignored, that may be an

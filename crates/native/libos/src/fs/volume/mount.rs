@@ -207,7 +207,7 @@ impl FileSystem {
             inode.uid = on_host.uid;
             inode.gid = on_host.gid;
         }
-        if is_empty && (inode.uid == 0 || on_host.is_some() && user.0 != 0) {
+        if is_empty && (inode.uid == 0 || (on_host.is_some() && user.0 != 0)) {
             inode.uid = user.0;
             // A set-group-ID directory is meant to be shared through its group, as with Kubernetes' `fsGroup`.
             if inode.mode & S_ISGID == 0 {

@@ -36,14 +36,14 @@ impl IpLayer {
         };
         let from = Ip::v4(source.octets());
         let is_for_us = self.routes.has_address(Ip::v4(target.octets()));
-        if !mac.is_unicast() || !self.routes.is_peer(from) && !from.is_any() {
+        if !mac.is_unicast() || (!self.routes.is_peer(from) && !from.is_any()) {
             return;
         }
         if is_for_us && operation == ArpOperation::Request {
             self.send_arp(io, source.octets(), Some(mac.0));
         }
         let is_known = self.neighbors.contains(from);
-        if is_known || is_for_us && !from.is_any() {
+        if is_known || (is_for_us && !from.is_any()) {
             self.learn_neighbor(io, from, mac.0);
         }
         if is_known && source == target {

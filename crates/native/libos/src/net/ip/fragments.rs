@@ -38,7 +38,9 @@ impl Reassembly {
     /// Returns the whole payload if this fragment completes it.
     pub(super) fn add(&mut self, header: &Header, fragment: Fragment, bytes: &[u8], now: u64) -> Option<Vec<u8>> {
         let range = fragment.offset..fragment.offset + bytes.len();
-        if bytes.is_empty() || range.end > max_payload(header.to) || fragment.has_more && !bytes.len().is_multiple_of(8)
+        if bytes.is_empty()
+            || range.end > max_payload(header.to)
+            || (fragment.has_more && !bytes.len().is_multiple_of(8))
         {
             return None;
         }
@@ -57,7 +59,7 @@ impl Reassembly {
             return None;
         }
         let overlaps = partial.received.iter().any(|other| other.start < range.end && range.start < other.end);
-        if overlaps || partial.received.len() >= MAX_FRAGMENTS || !fragment.has_more && partial.len.is_some() {
+        if overlaps || partial.received.len() >= MAX_FRAGMENTS || (!fragment.has_more && partial.len.is_some()) {
             self.0.remove(index);
             return None;
         }

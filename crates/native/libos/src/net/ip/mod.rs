@@ -251,7 +251,7 @@ impl IpLayer {
         if self.routes.has_address(to) {
             return self.routes.is_peer(from);
         }
-        let is_group = self.routes.is_broadcast(to) || self.is_member(to) && !to.is_interface_local();
+        let is_group = self.routes.is_broadcast(to) || (self.is_member(to) && !to.is_interface_local());
         // A host may announce an address that this machine has just chosen too.
         let is_duplicate = protocol == ICMPV6 && self.routes.has_address(from);
         is_group && protocol != TCP && (self.routes.is_peer(from) || from.is_any() || is_duplicate)

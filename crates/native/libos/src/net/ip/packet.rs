@@ -209,7 +209,7 @@ impl<'a> Packet<'a> {
     fn parse_v4(bytes: &'a [u8], is_quoted: bool) -> Option<Self> {
         let packet = Ipv4Packet::new_unchecked(bytes.get(..IPV4_HEADER_LEN)?);
         let (header_bytes, payload) = bytes.split_at_checked(packet.header_len().into())?;
-        if header_bytes.len() < IPV4_HEADER_LEN || !is_quoted && checksum::data(header_bytes) != u16::MAX {
+        if header_bytes.len() < IPV4_HEADER_LEN || (!is_quoted && checksum::data(header_bytes) != u16::MAX) {
             return None;
         }
         let header = Header {

@@ -68,7 +68,7 @@ impl Connection {
         let in_window = offset.filter(|&start| start + len >= next && start <= self.receiver.window_end);
         if segment.has(RST) {
             // A peer that resets after its FIN may use the FIN's number.
-            if offset == Some(next) || self.receiver.has_fin && offset == Some(next - 1) {
+            if offset == Some(next) || (self.receiver.has_fin && offset == Some(next - 1)) {
                 self.handle_reset();
             } else if in_window.is_some() {
                 self.challenge(now);
@@ -129,7 +129,7 @@ impl Connection {
         let previous_window_end = self.peer_window_end;
         let window = u64::from(segment.window) << self.peer_options.window_scale.unwrap_or(0);
         let is_newer = start > self.peer_window_offset || up_to + window > self.peer_window_end;
-        if up_to > previous || up_to == previous && start >= self.peer_window_offset && is_newer {
+        if up_to > previous || (up_to == previous && start >= self.peer_window_offset && is_newer) {
             self.peer_window_end = up_to + window;
             self.peer_window_offset = start;
             self.max_peer_window = self.max_peer_window.max(window);

@@ -46,7 +46,7 @@ impl Liveness {
 
     /// Records whether the peer has just acknowledged data, and whether more waits for that.
     pub(super) fn record_progress(&mut self, now: u64, has_advanced: bool, is_waiting: bool) {
-        if has_advanced || is_waiting && !self.is_waiting {
+        if has_advanced || (is_waiting && !self.is_waiting) {
             self.progress_at = now;
         }
         self.is_waiting = is_waiting;

@@ -178,7 +178,7 @@ impl Recovery {
             self.rtt.add_sample(sample);
         }
         let has_advanced = self.unacked > previous;
-        self.judge_probe(duplicate.is_some() || ack.is_pure && !has_advanced && ack.blocks[0].is_none());
+        self.judge_probe(duplicate.is_some() || (ack.is_pure && !has_advanced && ack.blocks[0].is_none()));
         if let Some(block) = duplicate {
             self.handle_duplicate(block);
         }
@@ -258,7 +258,7 @@ impl Recovery {
         self.duplicate_acks =
             (self.duplicate_acks + u64::from(is_duplicate)).min(self.board.in_flight() / self.mss + 3);
         let is_partial = has_advanced && self.recover.is_some() && !self.has_timed_out;
-        if is_partial || self.duplicate_acks == DUPLICATE_THRESHOLD && self.recover.is_none() {
+        if is_partial || (self.duplicate_acks == DUPLICATE_THRESHOLD && self.recover.is_none()) {
             self.board.mark_first_lost(self.mss);
             self.start_recovery();
             self.may_exceed_window = self.board.lost() > 0;

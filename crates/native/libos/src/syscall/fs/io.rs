@@ -61,7 +61,7 @@ impl Transfer {
         let must_wait =
             direction == Direction::Write && matches!(self.kind, FileKind::File(_)) && self.flags & O_DIRECT == 0;
         if rwf & !(RWF_HIPRI | RWF_DSYNC | RWF_SYNC | RWF_NOWAIT | RWF_APPEND | RWF_NOAPPEND) != 0
-            || must_wait && rwf & RWF_NOWAIT != 0
+            || (must_wait && rwf & RWF_NOWAIT != 0)
         {
             return Err(Errno::EOPNOTSUPP);
         }
@@ -436,7 +436,7 @@ impl SyscallContext<'_> {
             FileKind::Terminal(end) => self.check_terminal_write(end)?,
             _ => {}
         }
-        if len == 0 && (target.kind.has_offset() || target.kind.pipe().is_some())
+        if (len == 0 && (target.kind.has_offset() || target.kind.pipe().is_some()))
             || matches!(target.kind, FileKind::Device(Device::Null | Device::Zero))
         {
             return Ok(len);
@@ -610,7 +610,7 @@ impl SyscallContext<'_> {
             return Ok(done);
         }
         self.os.fs.await_space(key);
-        if !blocking || self.task().progress.timed_out || done > 0 && self.has_signal() {
+        if !blocking || self.task().progress.timed_out || (done > 0 && self.has_signal()) {
             return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
         }
         self.task().progress.done = done;

@@ -118,7 +118,7 @@ impl SyscallContext<'_> {
         match kind {
             F_RDLCK if !is_query && !is_readable(flags) => return Err(Errno::EBADF.into()),
             F_WRLCK if !is_query && !is_writable(flags) => return Err(Errno::EBADF.into()),
-            _ if kind > F_UNLCK || is_ofd && request.pid != 0 => return Err(Errno::EINVAL.into()),
+            _ if kind > F_UNLCK || (is_ofd && request.pid != 0) => return Err(Errno::EINVAL.into()),
             _ => {}
         }
         let target = self.os.fs.lock_target(&self.os.context, &self.os.tasks, file)?;

@@ -87,7 +87,7 @@ impl SyscallContext<'_> {
         }
         let is_tmpfile = flags & __O_TMPFILE != 0;
         if flags & (O_CREAT | O_DIRECTORY) == O_CREAT | O_DIRECTORY
-            || is_tmpfile && (flags & O_DIRECTORY == 0 || flags & O_ACCMODE == 0)
+            || (is_tmpfile && (flags & O_DIRECTORY == 0 || flags & O_ACCMODE == 0))
         {
             return Err(Errno::EINVAL.into());
         }

@@ -120,7 +120,7 @@ impl SyscallContext<'_> {
         SpliceFlags::parse(flags)?;
         let source_pipe = self.file_description(source_fd)?.kind.pipe();
         let target_pipe = self.file_description(target_fd)?.kind.pipe();
-        if source_pipe.is_some() && source_offset_addr != 0 || target_pipe.is_some() && target_offset_addr != 0 {
+        if (source_pipe.is_some() && source_offset_addr != 0) || (target_pipe.is_some() && target_offset_addr != 0) {
             return Err(Errno::ESPIPE.into());
         }
         let (mut source, mut target) = self.begin_splice(source_fd, target_fd, flags)?;
@@ -133,7 +133,7 @@ impl SyscallContext<'_> {
         );
         if source_pipe == target_pipe
             || lacks_offset
-            || target_pipe.is_none() && (target.flags & O_APPEND != 0 || !is_supported)
+            || (target_pipe.is_none() && (target.flags & O_APPEND != 0 || !is_supported))
         {
             return Err(Errno::EINVAL.into());
         }

@@ -142,7 +142,7 @@ impl SyscallContext<'_> {
         let no_follow = if flags & AT_SYMLINK_FOLLOW == 0 { AT_SYMLINK_NOFOLLOW } else { 0 };
         let node = self.lookup_at(fd, path, AtFlags::from_bits_truncate(flags | no_follow))?;
         let file_system = self.os.fs.file_system(&self.os.context, &self.os.tasks, node);
-        if is_connectable || !file_system.is_stored() && flags & AT_HANDLE_FID == 0 {
+        if is_connectable || (!file_system.is_stored() && flags & AT_HANDLE_FID == 0) {
             return Err(Errno::EOPNOTSUPP.into());
         }
         let capacity = self.read_value::<HandleHeader>(addr)?.len;

@@ -106,7 +106,7 @@ impl SyscallContext<'_> {
         let space = self.address_space();
         if !start.is_multiple_of(PAGE)
             || !space.is_user_range(start, len)
-            || flags & SHM_REMAP == 0 && space.vmas.overlapping(start..start + len).next().is_some()
+            || (flags & SHM_REMAP == 0 && space.vmas.overlapping(start..start + len).next().is_some())
         {
             return Err(Errno::EINVAL.into());
         }

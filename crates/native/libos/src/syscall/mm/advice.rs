@@ -84,7 +84,7 @@ impl SyscallContext<'_> {
     fn discard_pages(&mut self, range: Range<u64>, vma: Vma, advice: u32) -> Result<(), Errno> {
         let is_locked = vma.flags.contains(VmaFlags::LOCKED) && advice != MADV_DONTNEED_LOCKED;
         match vma.backing {
-            _ if is_locked || advice == MADV_FREE && !vma.is_private_anonymous() => Err(Errno::EINVAL),
+            _ if is_locked || (advice == MADV_FREE && !vma.is_private_anonymous()) => Err(Errno::EINVAL),
             Backing::Shared(..) | Backing::BeyondEof => Ok(()),
             _ if vma.file.is_some() => self.populate(range, vma),
             _ => {

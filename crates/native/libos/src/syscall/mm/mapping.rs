@@ -98,8 +98,8 @@ impl SyscallContext<'_> {
             used.saturating_add(len) > limits.soft(resource)
         };
         if space.vmas.len() >= MAX_MAP_COUNT
-            || limits.soft(RLIMIT_AS) != u64::MAX && exceeds(space, RLIMIT_AS, |vma| vma.name != VmaName::Stack)
-            || limits.soft(RLIMIT_DATA) != u64::MAX && vma.is_data() && exceeds(space, RLIMIT_DATA, Vma::is_data)
+            || (limits.soft(RLIMIT_AS) != u64::MAX && exceeds(space, RLIMIT_AS, |vma| vma.name != VmaName::Stack))
+            || (limits.soft(RLIMIT_DATA) != u64::MAX && vma.is_data() && exceeds(space, RLIMIT_DATA, Vma::is_data))
         {
             return Err(Errno::ENOMEM);
         }
@@ -196,7 +196,7 @@ impl SyscallContext<'_> {
     fn attach_file(&mut self, vma: &mut Vma, fd: i32, offset: u64, is_shared: bool) -> Result<(), Errno> {
         let flags = self.file_description(fd)?.flags;
         let writes_file = is_shared && vma.protection.write;
-        if !is_readable(flags) || writes_file && !is_writable(flags) {
+        if !is_readable(flags) || (writes_file && !is_writable(flags)) {
             return Err(Errno::EACCES);
         }
         let file = self.file(fd)?;
@@ -284,7 +284,7 @@ impl SyscallContext<'_> {
         let vmas = space.clipped(range.start..space.mapped_end(range.clone()));
         let is_sealed = |vma: &Vma| vma.flags.contains(VmaFlags::SEALED);
         let allowed =
-            vmas.iter().take_while(|(_, vma)| !(is_sealed(vma) || protection.write && vma.deny_write)).count();
+            vmas.iter().take_while(|(_, vma)| !(is_sealed(vma) || (protection.write && vma.deny_write))).count();
         if let Some((last, _)) = vmas[..allowed].last() {
             let new_data = vmas.iter().filter(|(_, vma)| !vma.is_data() && Vma { protection, ..*vma }.is_data());
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
@@ -367,8 +367,8 @@ impl SyscallContext<'_> {
         let must_move = !(flags - RemapFlags::MREMAP_MAYMOVE).is_empty();
         let keeps_source = flags.contains(RemapFlags::MREMAP_DONTUNMAP);
         if new_len == 0
-            || must_move && !flags.contains(RemapFlags::MREMAP_MAYMOVE)
-            || keeps_source && old_len != new_len
+            || (must_move && !flags.contains(RemapFlags::MREMAP_MAYMOVE))
+            || (keeps_source && old_len != new_len)
         {
             return Err(Errno::EINVAL.into());
         }
@@ -417,7 +417,7 @@ impl SyscallContext<'_> {
 
     fn clear_remap_target(&mut self, target: u64, len: u64, source: Range<u64>) -> Result<u64, Errno> {
         let range = page_range(target, len, Errno::EINVAL)?;
-        if range.start < source.end && source.start < range.end || !self.address_space().is_user_range(target, len) {
+        if (range.start < source.end && source.start < range.end) || !self.address_space().is_user_range(target, len) {
             return Err(Errno::EINVAL);
         }
         self.unmap(target, len).map(|()| target)

@@ -200,7 +200,7 @@ impl SyscallContext<'_> {
 
     /// Returns whether a transfer that has moved `done` bytes must return instead of blocking.
     fn must_return(&mut self, flags: u32, done: u64) -> bool {
-        flags & MSG_DONTWAIT != 0 || self.task().progress.timed_out || done > 0 && self.has_signal()
+        flags & MSG_DONTWAIT != 0 || self.task().progress.timed_out || (done > 0 && self.has_signal())
     }
 
     pub(crate) fn sys_recvfrom(
@@ -443,7 +443,7 @@ impl SyscallContext<'_> {
                 Ok(true) => return Ok(u64::from(index) + 1),
                 Ok(false) => {}
                 Err(SyscallExit::WaitForDisk) => return Err(SyscallExit::WaitForDisk),
-                Err(exit) if index == 0 || matches!(exit, SyscallExit::Block(_)) && !self.has_signal() => {
+                Err(exit) if index == 0 || (matches!(exit, SyscallExit::Block(_)) && !self.has_signal()) => {
                     return Err(exit);
                 }
                 Err(_) => return Ok(index.into()),

@@ -384,8 +384,8 @@ impl SyscallContext<'_> {
         let (id, _) = self.socket_of(fd)?;
         let socket = self.os.network.socket(id)?;
         let has_peer =
-            socket.state == SocketState::Connected || socket.kind == SOCK_DGRAM && socket.remote != Address::None;
-        if !has_peer || socket.is_local_tcp() && socket.is_fully_closed() {
+            socket.state == SocketState::Connected || (socket.kind == SOCK_DGRAM && socket.remote != Address::None);
+        if !has_peer || (socket.is_local_tcp() && socket.is_fully_closed()) {
             return Err(Errno::ENOTCONN.into());
         }
         self.write_sockaddr(&socket.remote.encode(socket.family), addr, len_addr)?;

@@ -111,9 +111,9 @@ impl SyscallContext<'_> {
         let known = u64::from(!CSIGNAL | CLONE_NEWTIME) | CLONE_CLEAR_SIGHAND | CLONE_INTO_CGROUP;
         if args.flags & !known != 0
             || args.has(CloneFlags::CLONE_DETACHED)
-            || args.has(CloneFlags::CLONE_SIGHAND) && args.flags & CLONE_CLEAR_SIGHAND != 0
+            || (args.has(CloneFlags::CLONE_SIGHAND) && args.flags & CLONE_CLEAR_SIGHAND != 0)
             || args.exit_signal > MAX_SIGNAL.into()
-            || args.exit_signal != 0 && args.has(CloneFlags::CLONE_THREAD | CloneFlags::CLONE_PARENT)
+            || (args.exit_signal != 0 && args.has(CloneFlags::CLONE_THREAD | CloneFlags::CLONE_PARENT))
             || (args.stack == 0) != (args.stack_size == 0)
             || (args.set_tid == 0) != (args.set_tid_count == 0)
         {
@@ -137,8 +137,8 @@ impl SyscallContext<'_> {
         }
         let shares_memory = flags.contains(CloneFlags::CLONE_VM) && self.address_space().extra_users > 0;
         if shares_memory
-            || flags.contains(CloneFlags::CLONE_SIGHAND)
-                && self.os.tasks.sharing().is_shared(Resource::SignalActions, self.pid)
+            || (flags.contains(CloneFlags::CLONE_SIGHAND)
+                && self.os.tasks.sharing().is_shared(Resource::SignalActions, self.pid))
         {
             return Err(Errno::EINVAL.into());
         }
@@ -164,7 +164,8 @@ impl SyscallContext<'_> {
     }
 
     fn check_clone_flags(&mut self, flags: CloneFlags) -> Result<(), Errno> {
-        if !flags.is_consistent() || flags.contains(CloneFlags::CLONE_PARENT) && self.process().visible_parent() == 0 {
+        if !flags.is_consistent() || (flags.contains(CloneFlags::CLONE_PARENT) && self.process().visible_parent() == 0)
+        {
             return Err(Errno::EINVAL);
         }
         self.refuse_namespaces(flags)?;

@@ -51,7 +51,7 @@ impl SyscallContext<'_> {
             true if target.session != session => Errno::EPERM,
             true if target.exec_count > 0 => Errno::EACCES,
             _ if target.session == pid
-                || group != pid && !self.os.tasks.processes().members_of(group).any(is_in_session) =>
+                || (group != pid && !self.os.tasks.processes().members_of(group).any(is_in_session)) =>
             {
                 Errno::EPERM
             }

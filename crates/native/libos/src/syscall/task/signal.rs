@@ -180,7 +180,7 @@ impl SyscallContext<'_> {
         let is_same_user = pid == self.pid || senders.contains(&owners.real) || senders.contains(&owners.saved);
         let is_queued = match thread {
             _ if info.signal > MAX_SIGNAL => return Err(Errno::EINVAL.into()),
-            _ if !(is_same_user || own.has(CAP_KILL) || info.signal == SIGCONT && target.session == session) => {
+            _ if !(is_same_user || own.has(CAP_KILL) || (info.signal == SIGCONT && target.session == session)) => {
                 return Err(Errno::EPERM.into());
             }
             _ if info.signal == 0 => true,

@@ -82,8 +82,8 @@ impl SyscallContext<'_> {
             self.os.close_file(file);
         }
         self.os.unpin(pinned, self.backend);
-        let may_restart = restart == Restart::AbsoluteTimeout || restart == Restart::IfRequested && !has_deadline;
-        if restart == Restart::Always || may_restart && action.has_flag(SA_RESTART) {
+        let may_restart = restart == Restart::AbsoluteTimeout || (restart == Restart::IfRequested && !has_deadline);
+        if restart == Restart::Always || (may_restart && action.has_flag(SA_RESTART)) {
             self.regs.pc = self.regs.restart_pc;
         } else {
             self.regs.set_result(u64::from(Errno::EINTR.0).wrapping_neg());
@@ -138,7 +138,7 @@ impl SyscallContext<'_> {
         let top = if switches { alt_stack.base.checked_add(alt_stack.size) } else { sp.checked_sub(RED_ZONE) }?;
         let fpstate = frame_fpstate(self.backend.fpstate());
         let (addr, fpstate_addr) = SignalFrame::place(top, fpstate.len())?;
-        if (switches || was_on_alt_stack) && !alt_stack.contains(addr) || !action.has_flag(SA_RESTORER) {
+        if ((switches || was_on_alt_stack) && !alt_stack.contains(addr)) || !action.has_flag(SA_RESTORER) {
             return None;
         }
         let task = self.task();

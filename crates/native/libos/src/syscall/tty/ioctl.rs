@@ -155,7 +155,7 @@ impl SyscallContext<'_> {
             TIOCGPGRP if session == own_session || end.is_master => {
                 self.write_value(arg, &visible_id(self.pid, foreground_group))?
             }
-            TIOCGSID if session == own_session || end.is_master && session != 0 => {
+            TIOCGSID if session == own_session || (end.is_master && session != 0) => {
                 self.write_value(arg, &visible_id(self.pid, session))?
             }
             TIOCNOTTY if session == own_session => {
