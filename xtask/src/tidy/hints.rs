@@ -43,7 +43,7 @@ fn hinted_type(line: &str) -> Option<&str> {
 }
 
 fn is_listed(tree: &Tree, crate_name: &str, name: &str) -> bool {
-    let start = format!("::<pollux_{crate_name}::");
+    let start = format!("::<pollux_{}::", crate_name.replace('-', "_"));
     let end = format!("::{name}>");
     for path in [LIST, PRINTER] {
         let text = tree.text(path).unwrap_or_default();

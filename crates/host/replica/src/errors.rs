@@ -44,7 +44,7 @@ const KNOWN_ERRORS: &[KnownError] = &[
     known::<pollux_kvm::SnapshotError>(None),
     known::<pollux_native::BuildError>(None),
     known::<pollux_native::SnapshotError>(None),
-    known::<pollux_native::runner::RunnerError>(None),
+    known::<pollux_runner_interface::runner::RunnerError>(None),
     known::<pollux_observer::InspectError>(None),
     known::<pollux_protocol::HaltReason>(None),
     known::<pollux_riscv::board::BootError>(Some(ErrorCode::InvalidFile)),
