@@ -14,9 +14,9 @@
 //! The store is not consulted, so the result also holds after the store, a host or a disk was restored.
 
 // Only the derived schemas use it.
+#[cfg(feature = "openapi")]
 use alloc::string::String;
 use alloc::vec::Vec;
-#[cfg(feature = "openapi")]
 use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 
