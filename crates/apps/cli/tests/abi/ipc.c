@@ -5,6 +5,7 @@
 #include <sys/msg.h>
 #include <sys/sem.h>
 #include <sys/shm.h>
+#include <sys/socket.h>
 
 TEST(semaphore_waiter_sees_a_brief_zero) {
     int id = OK(semget(IPC_PRIVATE, 1, 0600));
@@ -51,6 +52,22 @@ TEST(posix_queue_notifies_and_orders_by_priority) {
     FAILS(mq_timedsend(queue, "c", 1, 0, &(struct timespec){0}), ETIMEDOUT);
     EQUAL(poll(&(struct pollfd){queue, POLLOUT}, 1, 0), 0);
     ASSERT(mq_receive(queue, &byte, 1, NULL) == 1 && byte == 'b');
+}
+
+TEST(sender_waits_although_the_process_that_wanted_a_notification_has_closed_the_queue) {
+    struct mq_attr one = {.mq_maxmsg = 1, .mq_msgsize = 1};
+    mqd_t queue = OK(mq_open("/stale", O_CREAT | O_RDWR, 0600, &one));
+    char cookie[32] = {0};
+    struct sigevent event = {.sigev_notify = SIGEV_THREAD, .sigev_value.sival_ptr = cookie};
+    event.sigev_signo = OK(socket(AF_NETLINK, SOCK_RAW, 0));
+    OK(mq_unlink("/stale")), OK(mq_send(queue, "a", 1, 0));
+    OK(syscall(SYS_mq_notify, queue, &event));
+    int closed[2];
+    OK(pipe(closed));
+    pid_t sender = CHILD(OK(read(closed[0], cookie, 1)); struct timespec soon; clock_gettime(CLOCK_REALTIME, &soon);
+                         soon.tv_sec += 1; FAILS(mq_timedsend(queue, "b", 1, 0, &soon), ETIMEDOUT));
+    OK(mq_close(queue)), OK(write(closed[1], "x", 1));
+    EQUAL(wait_status(sender), 0);
 }
 
 TEST(futex_waitv_names_the_woken_futex) {

@@ -157,6 +157,8 @@ impl SyscallContext<'_> {
         )? {
             return Ok(0);
         }
+        // Dropping a stale notification closes its netlink socket, which does not change the queue.
+        self.os.handle_events();
         self.wait_for_queue(WaitKey::Queue(id), WaitMode::Producer, flags, deadline)
     }
 
