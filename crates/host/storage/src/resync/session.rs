@@ -19,6 +19,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
+/// The source keeps a bit for each block, also of a hole, and a replica or a client may have chosen the file's length.
+const MAX_IDLE_BYTES: u64 = 16 << 40;
+
 /// Sends `disk`, which no other resync may be reading, to [`receive`]. `from` and `to` are the two directions of the
 /// session. `before_send` gets the length of each frame after its data has been read.
 ///
@@ -51,7 +54,7 @@ pub fn send(
 }
 
 /// Like [`send`], for a file that no workload uses. It takes no lock, so that a slow target cannot delay a start: `check`
-/// must fail once the file has been written.
+/// must fail once the file has been written. Fails with `FileTooLarge` beyond 16 TiB.
 pub fn send_idle(
     path: &Path,
     from: &mut dyn BufRead,
@@ -59,6 +62,10 @@ pub fn send_idle(
     check: impl Fn() -> io::Result<()>,
 ) -> io::Result<()> {
     let file = Arc::new(DiskImage::from_file(File::open(path)?, path, true)?);
+    if file.bytes() > MAX_IDLE_BYTES {
+        let cause = format!("{} is longer than {} TiB", path.display(), MAX_IDLE_BYTES >> 40);
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, cause));
+    }
     send(&WriteTracker::new(0, &file), from, to, |_| check())
 }
 
@@ -210,6 +217,15 @@ mod tests {
         assert!(receive(&new, None, next, io::sink()).is_err());
         assert_eq!(new.metadata().unwrap().len(), 1 << 36);
         assert!(!new.with_added_extension("pollux-changes").exists());
+    }
+
+    #[test]
+    fn sparse_file_of_any_length_is_refused_instead_of_mapped() {
+        // Unlike ext4, tmpfs allows such a length.
+        let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+        file.as_file().set_len(1 << 60).unwrap();
+        let error = send_idle(file.path(), &mut io::empty(), io::sink(), || Ok(())).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
     }
 
     #[test]
