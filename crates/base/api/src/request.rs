@@ -52,7 +52,8 @@ pub enum Request {
     /// Between hosts only, for the receiver's copy of the volume `name`, with which no workload runs.
     Volume { name: String, request: crate::VolumeRequest },
     /// Between hosts only. Like [`crate::VolumeRequest::Read`], for any copy that has the content of the volume `name`.
-    VolumeContent { name: String },
+    /// Fails unless that content has the data of `version`, as which the sender will label its copy.
+    VolumeContent { name: String, version: crate::DiskVersion },
     /// To a host's gateway.
     GatewayStatus(Returns<GatewayStatus>),
     /// To a host's gateway, or between hosts.

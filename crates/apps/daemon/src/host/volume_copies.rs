@@ -297,7 +297,9 @@ impl VolumeCopies {
             return None;
         }
         let version = self.read_copy(&key, volume.format, false)?.content?.version;
-        (volume.is_current(&version) || version.commit.is_none()).then(|| self.dir.volume_file(&key))
+        // A raw file has no metadata by which its reader could tell that it has other data.
+        let is_damaged = version.commit.is_none() && volume.format == DiskFormat::Volume;
+        (volume.is_current(&version) || is_damaged).then(|| self.dir.volume_file(&key))
     }
 
     /// Remembers the result of a scrub for as long as the file is unchanged.

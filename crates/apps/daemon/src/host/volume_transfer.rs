@@ -10,6 +10,7 @@ use pollux_replica::ErrorExt;
 use pollux_storage::commit;
 use pollux_storage::resync::session;
 use pollux_storage::volume::{self, BadBlock, Volume, VolumeError};
+use rustix::fs::{Advice, fadvise};
 use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::ops::ControlFlow;
@@ -49,6 +50,8 @@ fn read_raw(path: &Path, bytes: u64, bytes_per_s: Option<u64>, is_cancelled: &At
     if file.metadata()?.len() != bytes {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "it has another length"));
     }
+    // The page cache would hide damage. The file is synced, so this drops all its pages.
+    fadvise(&file, 0, None, Advice::DontNeed)?;
     let pause = bytes_per_s.map_or(0.0, |bytes_per_s| CHUNK_BYTES as f64 / bytes_per_s as f64);
     send_file(&file, io::sink(), || {
         std::thread::sleep(Duration::from_secs_f64(pause));
@@ -135,8 +138,19 @@ impl Fetch {
 
     /// Receives only what differs from this host's old copy, if it has one.
     fn download(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<()> {
-        let request = Request::VolumeContent { name: self.volume.name.clone() };
         let old = self.dir.volume_file(&self.volume.key());
+        if old.exists() {
+            let Err(error) = self.resync(source, path, Some(&old), is_cancelled) else { return Ok(()) };
+            check_cancelled(is_cancelled)?;
+            // A duplicate can share the unreadable blocks of the old copy, which must not prevent its own replacement.
+            tracing::info!(volume = self.volume.name, %error, "cannot fetch only the changes");
+        }
+        self.resync(source, path, None, is_cancelled)
+    }
+
+    fn resync(&self, source: &Host, path: &Path, old: Option<&Path>, is_cancelled: &AtomicBool) -> io::Result<()> {
+        let version = self.volume.content.version.clone();
+        let request = Request::VolumeContent { name: self.volume.name.clone(), version };
         let stream = remote::send(&self.dir, &source.address, &request)?;
         let mut reader = BufReader::new(&stream);
         let mut next = || {
@@ -145,7 +159,7 @@ impl Fetch {
         };
         // The first message says that the session has started.
         next().map_err(io::Error::other)?;
-        session::receive(path, old.exists().then_some(&*old), next, &stream)
+        session::receive(path, old, next, &stream)
     }
 }
 

@@ -131,7 +131,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
         }
         Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
         Request::Volume { name, request } => handler.serve_idle(name, request, stream).map(|()| None),
-        Request::VolumeContent { name } => handler.serve_content(name, stream).map(|()| None),
+        Request::VolumeContent { name, version } => handler.serve_content(name, version, stream).map(|()| None),
         Request::GatewayConnections(returns) => returns.respond(&crate::network::gateway_connections(dir)?).map(Some),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),

@@ -260,8 +260,16 @@ impl<S: Store> Handler<S> {
     }
 
     /// Serves [`Request::VolumeContent`]. The caller sends an error to `client`.
-    pub(crate) fn serve_content(&mut self, name: &str, client: &dyn Duplex) -> Result<(), Error> {
+    pub(crate) fn serve_content(
+        &mut self,
+        name: &str,
+        version: &pollux_api::DiskVersion,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
         let record = volumes::require(&mut self.store, &self.key, name)?;
+        if !record.is_current(version) {
+            return Err(was_used(name));
+        }
         let file = self.local_file(&IdleVolume { record, user: None, host: self.config.name.clone() })?;
         let started = client.disable_timeouts().and_then(|()| wire::send(client, &(), &[]));
         started.map_err(|error| Error::from_chain(&error))?;
