@@ -3,7 +3,7 @@
 
 use crate::process::output_of;
 use anyhow::{Context, Result, ensure};
-use pollux_api::{ReplicaStatus, Role};
+use pollux_api::{ReplicaRequest, ReplicaStatus, Request, Returns, Role, Route};
 use pollux_demo::processes::binary;
 use pollux_testbed::{HostNetwork, Layout, Testbed, wait_until};
 use std::net::SocketAddr;
@@ -114,8 +114,18 @@ impl Workload {
         self.testbed.published(Side::Primary.host(), port)
     }
 
+    /// Returns the status of the replica on the host of `side`, which may belong to an earlier build.
     pub fn status(&self, side: Side) -> Result<ReplicaStatus> {
-        Ok(self.testbed.replica(side.host(), NAME).status()?)
+        let Route::Replica(endpoint) = self.testbed.replica(side.host(), NAME).route else {
+            anyhow::bail!("the test bed has no socket for the replica");
+        };
+        let request = Request::Replica { name: NAME.into(), request: ReplicaRequest::Status(Returns::default()) };
+        let mut response: serde_json::Value = endpoint.query(|_| request)?;
+        // The release candidates 1 and 2 wrap it in an object with this one member.
+        if response.as_object().is_some_and(|members| members.len() == 1) {
+            response = response["status"].take();
+        }
+        Ok(serde_json::from_value(response)?)
     }
 
     /// Returns a `pollux` command without arguments, on the host of `side`.
