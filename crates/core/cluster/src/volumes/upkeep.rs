@@ -294,7 +294,8 @@ impl Upkeep<'_> {
         self.reconciler.now.saturating_sub(*since) >= REGISTRATION_DELAY + timeout.saturating_mul(rank as u32)
     }
 
-    /// Returns the hosts that could make another copy: first those in another rack, and those whose copy it replaces.
+    /// Returns the hosts that could make another copy: first those in another rack, those that could run a workload with
+    /// it, and those whose copy it replaces.
     fn next_holders(&self) -> Vec<&HostName> {
         let Self { view, volume, .. } = self;
         let holders = view.reliable_holders(volume);
@@ -313,11 +314,13 @@ impl Upkeep<'_> {
         }
         let first = volume.id.checked_rem(candidates.len() as u64).unwrap_or(0);
         candidates.rotate_left(first as usize);
+        let needed_memory = view.owner_of(volume).map_or(1, |owner| owner.requirements.memory_bytes);
         candidates.sort_by_key(|host| {
             let shares_rack = host.rack.is_some() && holders.iter().any(|holder| view.hosts[*holder].rack == host.rack);
             let copy = volume.copies.get(&host.name);
             let can_repair = copy.is_some_and(|copy| volume.is_current(&copy.version));
-            (shares_rack, copy.is_none(), !can_repair)
+            let lacks_memory = view.reports[&host.name].memory_bytes < needed_memory;
+            (shares_rack, lacks_memory, copy.is_none(), !can_repair)
         });
         candidates.into_iter().map(|host| &host.name).collect()
     }

@@ -1,6 +1,7 @@
 //! The rules for named volumes.
 
 use super::*;
+use pollux_cluster::{BranchId, DiskVersion, Integrity, Lineage, LocalCopy, VolumeRecord};
 use pollux_types::Generation;
 
 fn run_protected(cluster: &mut SimCluster, home: &str) {
@@ -101,6 +102,21 @@ fn intact_copy_survives_a_start_from_a_damaged_one() {
 }
 
 #[test]
+fn old_copy_is_kept_if_the_fetched_one_is_damaged_or_has_lost_writes() {
+    let lineage = Lineage::default().after_start(BranchId(1), Generation(0), 0);
+    let mut volume = VolumeRecord::default();
+    volume.content.version = DiskVersion { generation: Generation(1), lineage: lineage.clone(), commit: Some(10) };
+    let old = LocalCopy { content: Some(volume.content.clone()), integrity: Integrity::Intact, is_scrub_due: false };
+    volume.content.version.lineage = lineage.after_takeover(BranchId(2), Generation(1));
+    for (commit, integrity, is_kept) in
+        [(12, Integrity::Intact, false), (12, Integrity::Damaged, true), (9, Integrity::Intact, true)]
+    {
+        volume.content.version.commit = Some(commit);
+        assert_eq!(old.reason_to_keep(&host("a"), &volume, integrity).is_some(), is_kept, "{commit}, {integrity:?}");
+    }
+}
+
+#[test]
 fn volume_is_recovered_whenever_its_new_host_fails() {
     for ticks in 0..40 {
         let mut cluster = cluster_with_detached_volume();
@@ -158,6 +174,23 @@ fn volume_of_a_stopped_workload_gets_a_new_second_copy_which_loses_nothing() {
     cluster.run_for(10);
     assert!(cluster.recover("vm", "c", false), "{}", cluster.describe());
     wait_for(&mut cluster, |cluster| cluster.primary_host("vm") == Some(host("c")));
+}
+
+#[test]
+fn new_copy_goes_to_a_host_that_could_run_a_workload_with_it() {
+    for end_run in [stop, remove] {
+        for (gateway, server) in [("c", "d"), ("d", "c")] {
+            let mut cluster = SimCluster::new(1, &[("a", None), ("b", None), ("c", None), ("d", None)]);
+            cluster.host_mut(gateway).has_no_memory = true;
+            cluster.member_mut(server).draining = true;
+            run_protected(&mut cluster, "a");
+            cluster.member_mut(server).draining = false;
+            end_run(&mut cluster);
+            cluster.member_mut("b").draining = true;
+            wait_for(&mut cluster, |cluster| holders(cluster).len() == 3);
+            assert_eq!(holders(&cluster), ["a", "b", server]);
+        }
+    }
 }
 
 #[test]
