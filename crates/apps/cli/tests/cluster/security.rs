@@ -6,10 +6,11 @@ mod proxy;
 use crate::common::cluster::Cluster;
 use crate::common::{TIMEOUT, eventually};
 use pollux_api::spec::MachineKind;
+use pollux_api::{DiskVersion, Request, wire};
 use pollux_daemon::HostDir;
 use pollux_trust::{ConnectError, Service, Trust};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -117,4 +118,20 @@ fn idle_connections_do_not_prevent_a_new_backup() {
     });
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, crate::common::Signal::KILL));
     service.check();
+}
+
+/// The sender labels what it receives with the version that it has asked for.
+#[test]
+fn volume_is_not_sent_as_another_version() {
+    let cluster = Cluster::start(2);
+    cluster.run_ok(0, &["volume", "create", "data"]);
+    let config = HostDir(cluster.host_dir(0)).read_config().expect("read the host configuration");
+    let address = config.expect("the host is a cluster member").address.parse().expect("parse the address");
+    let trust = HostDir(cluster.host_dir(1)).trust();
+    let stream = eventually("the member is admitted", || trust.connect(address, Service::Daemon, TIMEOUT).ok());
+    let version = DiskVersion { commit: Some(99), ..DiskVersion::default() };
+    wire::send(&stream, &Request::VolumeContent { name: "data".into(), version }, &[]).expect("send the request");
+    let response = wire::receive_response::<()>(&mut BufReader::new(&stream)).expect("receive the response");
+    let error = response.expect_err("the volume has another version");
+    assert!(error.message.contains("changed meanwhile"), "{error}");
 }

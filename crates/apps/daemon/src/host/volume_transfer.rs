@@ -4,6 +4,7 @@
 
 use crate::host::config::HostDir;
 use crate::host::remote;
+use crate::host::space::{HostSpace, Reservation, SpaceRequest, allocated_bytes};
 use pollux_api::{CHUNK_BYTES, Error, ErrorCode, Request, send_file, wire};
 use pollux_cluster::{DiskFormat, Host, Integrity, VolumeRecord};
 use pollux_replica::ErrorExt;
@@ -15,6 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -74,9 +76,10 @@ pub(crate) fn find_damage(
     }
 }
 
-/// A copy of a volume's content from other hosts.
+/// A copy of a volume's content from other hosts. The caller reserves the space for one copy of that content.
 pub(crate) struct Fetch {
     pub(crate) dir: HostDir,
+    pub(crate) space: Arc<HostSpace>,
     pub(crate) volume: VolumeRecord,
     pub(crate) sources: Vec<Host>,
     pub(crate) accepts_damage: bool,
@@ -130,16 +133,27 @@ impl Fetch {
         is_cancelled: &AtomicBool,
     ) -> io::Result<Vec<BadBlock>> {
         let donor_path = path.with_file_name("donor");
+        let request = SpaceRequest::new(self.volume.content.allocated_bytes);
+        let _space = self.space.reserve(request, "a second copy, for a repair").map_err(io::Error::other)?;
         self.download(source, &donor_path, is_cancelled)?;
         let donor = File::open(&donor_path)?;
         fs::remove_file(donor_path)?;
         volume::repair_blocks(path, bad_blocks, &donor).map_err(io::Error::other)
     }
 
-    /// Receives only what differs from this host's old copy, if it has one.
+    /// Reserves the space for a duplicate of the file `old`, whose blocks need not be those that the content has. Returns
+    /// `None` if that file or the space is missing.
+    fn reserve_duplicate(&self, old: &Path) -> Option<Reservation> {
+        if !old.exists() {
+            return None;
+        }
+        self.space.reserve(SpaceRequest::new(allocated_bytes(old)), "a duplicate of the old copy").ok()
+    }
+
+    /// Receives only what differs from this host's old copy, if it has one and can duplicate it.
     fn download(&self, source: &Host, path: &Path, is_cancelled: &AtomicBool) -> io::Result<()> {
         let old = self.dir.volume_file(&self.volume.key());
-        if old.exists() {
+        if let Some(_space) = self.reserve_duplicate(&old) {
             let Err(error) = self.resync(source, path, Some(&old), is_cancelled) else { return Ok(()) };
             check_cancelled(is_cancelled)?;
             // A duplicate can share the unreadable blocks of the old copy, which must not prevent its own replacement.
@@ -170,6 +184,23 @@ fn check_cancelled(is_cancelled: &AtomicBool) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn duplicate_of_the_old_copy_has_space_of_its_own() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = HostDir(directory.path().into());
+        fs::create_dir_all(dir.replica(&pollux_cluster::WorkloadName("db".into())).directory()).unwrap();
+        let old = directory.path().join("old.img");
+        let space = Arc::new(HostSpace::new(dir.clone(), pollux_cluster::HostName::default()));
+        let fetch = Fetch { dir, space, volume: VolumeRecord::default(), sources: Vec::new(), accepts_damage: false };
+        assert!(fetch.reserve_duplicate(&old).is_none(), "there is no old copy");
+        fs::write(&old, vec![7; 1 << 20]).unwrap();
+        let promised_bytes = || fetch.space.promised_bytes().unwrap();
+        let reservation = fetch.reserve_duplicate(&old).expect("the space is free");
+        assert_eq!(promised_bytes(), allocated_bytes(&old));
+        drop(reservation);
+        assert_eq!(promised_bytes(), 0);
+    }
 
     #[test]
     fn only_wrong_data_counts_as_damage() {

@@ -265,7 +265,7 @@ impl<S: Store> Daemon<S> {
             return Ok(());
         }
         let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
-        let fetch = Fetch { dir: self.dir.clone(), volume, sources, accepts_damage };
+        let fetch = Fetch { dir: self.dir.clone(), space: self.shared.space.clone(), volume, sources, accepts_damage };
         let staging = self.dir.create_staging_dir()?;
         let request = SpaceRequest {
             bytes: fetch.volume.content.allocated_bytes,
