@@ -4,7 +4,7 @@
 
 use crate::abi::Errno;
 use crate::abi::core_file::{FileHeader, ProcessInfo, Segment, ThreadStatus, append_note, user_regs};
-use crate::fs::path::{Follow, Resolve, WalkOptions};
+use crate::fs::path::{Follow, PathLookup, Resolve, WalkOptions};
 use crate::ids::{Ino, local_id};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::CORE_DUMPED;
@@ -57,27 +57,18 @@ impl SyscallContext<'_> {
         self.exit_process(status);
     }
 
+    fn find_core_file(&mut self) -> Result<PathLookup, Errno> {
+        let options = WalkOptions { follow: Follow::Never, resolve: Resolve::empty() };
+        let cwd = self.process().cwd;
+        self.os.fs.walk_with(&self.os.context, &self.os.tasks, self.pid, cwd, b"core", options)
+    }
+
     fn create_core_file(&mut self) -> Result<Ino, Errno> {
         let pid = self.pid;
-        let cwd = self.process().cwd;
-        let old = self.os.fs.walk_with(
-            &self.os.context,
-            &self.os.tasks,
-            pid,
-            cwd,
-            b"core",
-            WalkOptions { follow: Follow::Never, resolve: Resolve::empty() },
-        )?;
+        let old = self.find_core_file()?;
         let _ = self.os.fs.remove(&mut self.os.context, &self.os.tasks, pid, &old, false);
         self.os.fs.reap_orphans(&mut self.os.context, self.backend);
-        let lookup = self.os.fs.walk_with(
-            &self.os.context,
-            &self.os.tasks,
-            pid,
-            cwd,
-            b"core",
-            WalkOptions { follow: Follow::Never, resolve: Resolve::empty() },
-        )?;
+        let lookup = self.find_core_file()?;
         let (node, _) = self.os.fs.find_or_create(
             &mut self.os.context,
             &self.os.tasks,
