@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Carries a volume from a cluster of 1.0.0-rc.1 over to the release build, with the steps in CHANGELOG.md.
+# `from-rc1.sh [COMMIT]` carries a volume from a cluster of COMMIT, by default 1.0.0-rc.1, over to the release build,
+# with the steps in CHANGELOG.md.
 set -euxo pipefail
 cd "$(dirname "$0")/../.."
-old=$(.ci/base-build 6fc875f7ca3d394e77ef04a16c849bb33b481ccb)
+old=$(.ci/base-build "${1:-6fc875f7ca3d394e77ef04a16c849bb33b481ccb}")
 new=$PWD/target/release/pollux
 work=$(mktemp -d)
 trap 'pkill -KILL -f "$work/host"; rm -rf "$work"' EXIT

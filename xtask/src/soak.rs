@@ -24,7 +24,7 @@ type Step = (&'static str, &'static str);
 const RANDOM_STEPS: [&str; 4] = ["seeds", "reconciler-seeds", "fuzz", "chaos-short"];
 
 /// What the release check runs after [`RANDOM_STEPS`]. Both must fit into two hours on two cores.
-const RELEASE_STEPS: [&str; 18] = [
+const RELEASE_STEPS: [&str; 19] = [
     "advisories",
     "oldest-rust",
     "cross",
@@ -40,6 +40,7 @@ const RELEASE_STEPS: [&str; 18] = [
     "package",
     "examples",
     "volumes-of-rc1",
+    "volumes-of-rc2",
     "model-start",
     "cluster-double",
     "many-workloads",
@@ -84,6 +85,10 @@ const STEPS: &[Step] = &[
     ("package", "cargo xtask package; tests/package/check.sh"),
     ("examples", "cargo build --release -p pollux; cargo xtask follow examples/*/README.md"),
     ("volumes-of-rc1", "cargo build --release -p pollux; tests/package/from-rc1.sh"),
+    (
+        "volumes-of-rc2",
+        "cargo build --release -p pollux; tests/package/from-rc1.sh df08fb00d2098b6636e303db31d03b60ecc6fa0d",
+    ),
     ("separate-kernels", "cargo xtask package; tests/package/separate-kernels.sh"),
     ("kubernetes", "cargo xtask package image; .ci/rig test"),
     ("kubernetes-power-offs", "cargo xtask package image; .ci/rig power-offs 50"),
