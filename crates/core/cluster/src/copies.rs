@@ -603,3 +603,22 @@ impl ClusterView {
         losses
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backup_copy(generation: u64, commit: u64) -> DiskCopy {
+        let generation = Generation(generation);
+        let version = DiskVersion { generation, commit: Some(commit), ..DiskVersion::default() };
+        DiskCopy { generation, versions: alloc::vec![version], ..DiskCopy::default() }
+    }
+
+    #[test]
+    fn newer_label_with_other_commits_shows_a_later_run() {
+        let claim = ClaimState { generation: Generation(2), ..ClaimState::default() };
+        let holder = backup_copy(1, 10);
+        let is_only_relabeled = |commit| backup_copy(2, commit).is_only_relabeled(&holder, &claim);
+        assert_eq!([9, 10, 11].map(is_only_relabeled), [false, true, false]);
+    }
+}
