@@ -517,6 +517,24 @@ fn replica_that_was_left_behind_does_not_restore_its_claim() {
 }
 
 #[test]
+fn primary_does_not_restore_its_claim_if_a_host_has_reported_a_later_generation() {
+    for (generation, is_restored) in [(1, true), (99, false)] {
+        let mut cluster = protected_cluster();
+        cluster.kill_host("b");
+        assert!(converges_to(&mut cluster, "a", "c"));
+        let mut report = cluster.store.view.reports[&host("b")].clone();
+        let replica = report.replicas.get_mut(&workload_name("vm")).expect("b has had a backup");
+        replica.copy.as_mut().expect("b has a copy").generation = Generation(generation);
+        cluster.replace_with_empty_store();
+        cluster.store.view.reports.insert(host("b"), report);
+        cluster.steps.clear();
+        cluster.run_for(20);
+        let has_restored = cluster.steps.iter().any(|(_, step)| matches!(step, Step::RestoreClaim { .. }));
+        assert_eq!(has_restored, is_restored, "{}", cluster.describe());
+    }
+}
+
+#[test]
 fn replica_that_cannot_claim_and_unrepaired_damage_are_reported() {
     let mut cluster = protected_cluster();
     cluster.member_mut("c").draining = true;
