@@ -60,6 +60,8 @@ pub(crate) struct CheckpointBuilder {
     /// When the guest was paused for the capture in progress, and when the last capture ended.
     capture_started_at: Option<HostTime>,
     pub(crate) captured_at: HostTime,
+    /// For how long that capture has paused the guest.
+    pub(crate) last_pause: Duration,
     /// When the checkpoint in flight began.
     pub(crate) began_at: Option<HostTime>,
     /// Whether the next checkpoint waits for further frames. Only a native workload with several CPUs uses it.
@@ -244,7 +246,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         self.adapt_interval(now);
         let is_due = force
             || self.checkpoints.is_requested
-            || (self.protocol.is_checkpoint_due() && self.checkpoints.group.wait_end().is_none_or(|end| now >= end))
+            || (self.protocol.is_checkpoint_due() && self.checkpoint_delay_end().is_none_or(|end| now >= end))
             || self.next_checkpoint_time().is_some_and(|at| now >= at)
             || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES
             || self.checkpoints.disks.has_overdue_write(now);
@@ -321,7 +323,8 @@ impl<M: Replayable> PrimaryLoop<M> {
         if !has_more {
             self.checkpoints.capture_started_at = None;
             self.checkpoints.captured_at = io.now();
-            self.checkpoints.pauses.add_sample(self.checkpoints.captured_at.since(started_at));
+            self.checkpoints.last_pause = self.checkpoints.captured_at.since(started_at);
+            self.checkpoints.pauses.add_sample(self.checkpoints.last_pause);
         }
         has_more
     }

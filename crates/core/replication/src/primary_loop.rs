@@ -283,6 +283,11 @@ impl<M: Replayable> PrimaryLoop<M> {
         self.throttle(now, run_time, share)
     }
 
+    /// Returns whether the guest waits for an interrupt, and no input is about to wake it.
+    pub(crate) fn is_guest_idle(&self) -> bool {
+        self.idle_wait.is_some() && !self.has_pending_input()
+    }
+
     /// Returns whether the next iteration would only find that a native workload is idle, and wait.
     fn can_wait_after_run(&self, now: HostTime) -> bool {
         let wake_time = self.idle_wait.and_then(|wait| wait.wake_time);
@@ -603,7 +608,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
-            self.limit_run_to_group_wait(io);
+            self.limit_run_to_checkpoint_delay(io);
             if let Some(preemption) = self.machine.preemption_mut()
                 && self.config.pacing == Pacing::RealTime
             {

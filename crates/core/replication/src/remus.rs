@@ -26,6 +26,9 @@ const JOIN_BUFFER_TIME: Duration = Duration::from_secs(120);
 /// While no output waits, a native workload runs for this multiple of the time that its last checkpoint took, up to a limit.
 const INTERVAL_FACTOR: u32 = 8;
 const MAX_ADAPTED_INTERVAL: Duration = Duration::from_secs(10);
+/// A busy native workload runs for this multiple of its last pause before the next one, up to a limit.
+const BUSY_FACTOR: u32 = 3;
+const MAX_BUSY_DELAY: Duration = Duration::from_millis(50);
 
 impl<M: Replayable> PrimaryLoop<M> {
     /// Returns whether the guest must pause for its backups. If it dirtied memory faster than the link carries it, each
@@ -80,9 +83,22 @@ impl<M: Replayable> PrimaryLoop<M> {
         }
     }
 
-    /// Makes the next run return when a checkpoint that is due stops waiting for further frames.
-    pub(crate) fn limit_run_to_group_wait(&mut self, io: &mut impl HostIo) {
-        if let Some(end) = self.checkpoints.group.wait_end()
+    /// Returns the time before which a checkpoint that is due does not begin.
+    ///
+    /// The first response would otherwise start it, while the guest still has the other clients' requests. Each response
+    /// would then cost one pause, however many clients there are.
+    pub(crate) fn checkpoint_delay_end(&self) -> Option<HostTime> {
+        let group_end = self.checkpoints.group.wait_end();
+        if !self.protocol.is_speculating() || self.machine.preemption().is_none() || self.is_guest_idle() {
+            return group_end;
+        }
+        let run_time = (self.checkpoints.last_pause * BUSY_FACTOR).min(MAX_BUSY_DELAY);
+        group_end.max(Some(self.checkpoints.captured_at.after(run_time)))
+    }
+
+    /// Makes the next run return at [`Self::checkpoint_delay_end`].
+    pub(crate) fn limit_run_to_checkpoint_delay(&mut self, io: &mut impl HostIo) {
+        if let Some(end) = self.checkpoint_delay_end()
             && self.protocol.is_checkpoint_due()
             && let Some(preemption) = self.machine.preemption_mut()
         {
@@ -96,7 +112,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         if !self.protocol.is_speculating() || !self.protocol.may_begin_checkpoint() {
             None
         } else if self.protocol.is_checkpoint_due() {
-            Some(self.checkpoints.group.wait_end().unwrap_or(HostTime(0)))
+            Some(self.checkpoint_delay_end().unwrap_or(HostTime(0)))
         } else if self.machine.preemption().is_some() {
             None
         } else {

@@ -57,6 +57,58 @@ fn free_running_guest_that_rewrites_its_memory_waits_while_heartbeats_continue()
     assert!(max_hash_batch(&mut replicator) <= 16384);
 }
 
+/// Returns in how many of 1000 iterations of 1 ms a native guest runs under `remus`, and the number of checkpoints. Each
+/// pauses it for about 10 ms. It has a response after each 1000 steps, and with `is_busy` always a further request.
+fn run_native_guest_with_remus(is_busy: bool) -> (usize, u64) {
+    let outputs_at = (1..2000).map(|response| (response * 1000, vec![Output::Packet { slot: 0, frame: vec![0; 60] }]));
+    let machine = FakeMachine {
+        is_native: true,
+        encoder: Some(Default::default()),
+        pages_dirtied_per_run: 10 * 2048,
+        outputs_at: outputs_at.collect(),
+        ..Default::default()
+    };
+    let mut replicator = protected_primary(machine, test_config());
+    let mut host = FakeHost::default();
+    host.events.push_back(Event::Strategy(pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() }));
+    let mut runs = 0;
+    let mut executed = Lsn(0);
+    for _ in 0..1000 {
+        let icount = replicator.machine().icount;
+        if !is_busy && replicator.status().held_outputs == 0 {
+            replicator.machine().idle = Some((icount + 1000, None));
+            host.events.push_back(Event::Packet { slot: 0, frame: vec![0; 60] });
+        }
+        host.now += MS;
+        replicator.step(&mut host);
+        runs += usize::from(replicator.machine().icount > icount);
+        for message in host.sent.drain(..) {
+            if let Message::Checkpoint { lsn, number, part, .. } = message {
+                let ack = Message::CheckpointAck { generation: GENERATION_1, parts: number };
+                host.events.push_back(Event::Message(PEER, ack));
+                if part == pollux_types::CheckpointPart::End {
+                    executed = lsn;
+                }
+            }
+        }
+        let received = replicator.status().lsn;
+        let icount = Icount(replicator.machine().icount);
+        let ack =
+            Message::Ack { generation: GENERATION_1, received, executed, icount, time: VirtTime(0), buffered_bytes: 0 };
+        host.events.push_back(Event::Message(PEER, ack));
+    }
+    assert_eq!(replicator.status().role, pollux_protocol::Role::Primary);
+    (runs, replicator.checkpoint_stats().count)
+}
+
+#[test]
+fn busy_native_guest_runs_between_checkpoints_and_an_idle_one_waits_for_none() {
+    let (runs, checkpoints) = run_native_guest_with_remus(true);
+    assert!(runs > 700 && checkpoints > 20, "{runs} runs, {checkpoints} checkpoints");
+    let (_, checkpoints) = run_native_guest_with_remus(false);
+    assert!(checkpoints > 60, "{checkpoints} checkpoints");
+}
+
 #[test]
 fn fast_disk_writes_are_slowed_only_at_the_end_of_a_remus_join() {
     use pollux_types::{DiskOp, DiskRequest};

@@ -144,6 +144,10 @@ impl Machine for FakeMachine {
         self.encoder.is_some()
     }
 
+    fn keeps_own_time(&self) -> bool {
+        self.is_free_running() && !self.is_native
+    }
+
     fn reboot_count(&self) -> u64 {
         0
     }
@@ -212,7 +216,7 @@ impl Replayable for FakeMachine {
 /// The tests build checkpoints by hand, so the machine reports no changes.
 impl TrackChanges for FakeMachine {
     fn marker(&self) -> Option<Input> {
-        self.is_native.then_some(Input::PowerButton)
+        (self.is_native && !self.is_free_running()).then_some(Input::PowerButton)
     }
     fn start_tracking(&mut self) {}
     fn page_encoder(&mut self) -> Option<&mut pollux_machine::PageEncoder> {
