@@ -86,6 +86,11 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
+    /// Returns a request for `bytes`, which may use the space that is promised to the volume's owner.
+    pub(crate) fn request(&self, bytes: u64) -> SpaceRequest {
+        SpaceRequest { bytes, file: None, workload: self.volume.owner.as_ref().map(|owner| owner.workload.clone()) }
+    }
+
     /// Creates and syncs `path`, and returns its integrity. Fails with `Unreachable` if the sources have no good enough copy.
     pub(crate) fn run(&self, path: &Path, is_cancelled: &AtomicBool) -> Result<Integrity, Error> {
         let mut causes = Vec::new();
@@ -133,7 +138,8 @@ impl Fetch {
         is_cancelled: &AtomicBool,
     ) -> io::Result<Vec<BadBlock>> {
         let donor_path = path.with_file_name("donor");
-        let request = SpaceRequest::new(self.volume.content.allocated_bytes);
+        let request =
+            SpaceRequest { file: Some(donor_path.clone()), ..self.request(self.volume.content.allocated_bytes) };
         let _space = self.space.reserve(request, "a second copy, for a repair").map_err(io::Error::other)?;
         self.download(source, &donor_path, is_cancelled)?;
         let donor = File::open(&donor_path)?;
@@ -147,7 +153,7 @@ impl Fetch {
         if !old.exists() {
             return None;
         }
-        self.space.reserve(SpaceRequest::new(allocated_bytes(old)), "a duplicate of the old copy").ok()
+        self.space.reserve(self.request(allocated_bytes(old)), "a duplicate of the old copy").ok()
     }
 
     /// Receives only what differs from this host's old copy, if it has one and can duplicate it.

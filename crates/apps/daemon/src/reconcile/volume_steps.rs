@@ -267,11 +267,8 @@ impl<S: Store> Daemon<S> {
         let sources = sources.iter().map(|source| self.view.hosts[source].clone()).collect();
         let fetch = Fetch { dir: self.dir.clone(), space: self.shared.space.clone(), volume, sources, accepts_damage };
         let staging = self.dir.create_staging_dir()?;
-        let request = SpaceRequest {
-            bytes: fetch.volume.content.allocated_bytes,
-            file: Some(staging.path().join(VOLUME_FILE)),
-            workload: fetch.volume.owner.as_ref().map(|owner| owner.workload.clone()),
-        };
+        let file = Some(staging.path().join(VOLUME_FILE));
+        let request = SpaceRequest { file, ..fetch.request(fetch.volume.content.allocated_bytes) };
         let space = self.shared.space.reserve(request, &format!("a copy of the volume {}", key.name))?;
         self.spawn_worker(key, work, move |is_cancelled| {
             let _space = space;
