@@ -120,7 +120,7 @@ fn idle_connections_do_not_prevent_a_new_backup() {
     service.check();
 }
 
-/// The sender labels what it receives with the version that it has asked for.
+/// A host labels a fetched copy with the version that it has requested, so other data would get a wrong label.
 #[test]
 fn volume_is_not_sent_as_another_version() {
     let cluster = Cluster::start(2);
