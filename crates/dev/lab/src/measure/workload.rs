@@ -125,7 +125,12 @@ impl Workload {
         if response.as_object().is_some_and(|members| members.len() == 1) {
             response = response["status"].take();
         }
-        Ok(serde_json::from_value(response)?)
+        // An earlier build lacks the members that were added since.
+        let mut status = serde_json::to_value(ReplicaStatus::default())?;
+        for (name, value) in response.as_object().context("cannot parse the replica's status")? {
+            status[name] = value.clone();
+        }
+        Ok(serde_json::from_value(status)?)
     }
 
     /// Returns a `pollux` command without arguments, on the host of `side`.
