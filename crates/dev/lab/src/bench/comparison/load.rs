@@ -277,9 +277,6 @@ impl Clients<'_> {
         let mut last_error = String::new();
         let ready = wait_until(TIMEOUT, || {
             self.server.check()?;
-            if !self.server.is_listening() {
-                return Ok(None);
-            }
             let probe =
                 self.connect(Duration::from_millis(100)).map(drop).and_then(|()| self.run(row.program.probe, 1));
             Ok(probe.inspect_err(|error| last_error = error.to_string()).ok())

@@ -47,9 +47,6 @@ pub struct ComparisonArgs {
     /// Number of starts of each server; the table shows medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Number of those rounds that also measure the systems `relay` and `acknowledged`
-    #[arg(long, default_value_t = 0)]
-    floor_rounds: u32,
     /// How long each load runs, after a warm-up
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
@@ -58,20 +55,6 @@ pub struct ComparisonArgs {
     layout: CpuLayout,
     #[command(flatten)]
     debian: DebianSource,
-}
-
-impl ComparisonArgs {
-    /// Returns the systems of all rounds, in their order.
-    fn turns(&self) -> Vec<System> {
-        let mut turns = Vec::new();
-        for round in 0..self.rounds {
-            turns.extend(&self.systems);
-            if round < self.floor_rounds {
-                turns.extend(System::FLOORS.iter().filter(|floor| !self.systems.contains(floor)));
-            }
-        }
-        turns
-    }
 }
 
 /// What runs a server.
@@ -84,22 +67,16 @@ enum System {
     Alone,
     /// The same with a backup
     Protected,
-    /// The floor of `alone`: the host's kernel on as many cores as the workload has CPUs, behind a minimal relay
-    Relay,
-    /// The floor of `protected`: the same, and each response waits for an acknowledgement from a second process
-    Acknowledged,
 }
 
 impl System {
     const COLUMNS: [Self; 3] = [Self::Linux, Self::Alone, Self::Protected];
-    const FLOORS: [Self; 2] = [Self::Relay, Self::Acknowledged];
 
     fn applies_to(self, row: &Row) -> bool {
         match self {
             Self::Alone if row.round_trip_us > 0 => false,
             Self::Linux | Self::Alone => !matches!(row.load, Load::Join),
             Self::Protected => true,
-            Self::Relay | Self::Acknowledged => row.is_speed(),
         }
     }
 }
@@ -128,7 +105,6 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &E
 /// Measures the selected rows, prints the tables and writes `native.json` and `native.svg`. Returns false if a
 /// measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
-    ensure!(args.floor_rounds <= args.rounds, "--floor-rounds exceeds --rounds");
     let selected = rows::select(&args.only);
     let environment = Environment::prepare(&selected, args.layout, &args.debian)?;
     let load_before = super::load_average();
@@ -136,7 +112,8 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let mut succeeded = true;
     for rows in selected.chunk_by(|previous, row| row.continues(previous)) {
         let mut cells = vec![Cells::new(); rows.len()];
-        for system in args.turns().into_iter().filter(|system| system.applies_to(rows[0])) {
+        let turns = args.systems.repeat(args.rounds as usize);
+        for system in turns.into_iter().filter(|system| system.applies_to(rows[0])) {
             let start = std::time::Instant::now();
             let samples = measure(rows, system, args, &environment).unwrap_or_else(|error| {
                 succeeded = false;
@@ -225,16 +202,6 @@ fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
             lines.push(format!("|---|{}", "---:|".repeat(10)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
-    }
-    let has_floor = |cells: &Cells| System::FLOORS.iter().any(|system| cells.contains_key(system));
-    if results.iter().any(|(_, cells)| has_floor(cells)) {
-        lines.extend(
-            ["", "| Floor (Linux = 1) | Behind a relay | With acknowledgements |", "|---|---:|---:|"].map(String::from),
-        );
-    }
-    for (row, cells) in results.iter().filter(|(_, cells)| has_floor(cells)) {
-        let [relay, acknowledged] = System::FLOORS.map(|system| cell(row, cells, system));
-        lines.push(format!("| {} | {relay} | {acknowledged} |", row.title));
     }
     lines.extend(checkpoint_table(results));
     lines.extend(model::table(results));

@@ -24,9 +24,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-const RELAY_SOURCE: &str = include_str!("relay.c");
-/// The port on which that program listens.
-const RELAY_PORT: u16 = 8001;
 const VOLUME_SIZE: &str = "1G";
 /// Runs the arguments in the root `$0`.
 const CHROOT_SCRIPT: &str = r#"mount --rbind /dev "$0/dev"; mount -t proc proc "$0/proc"; exec chroot "$0" "$@""#;
@@ -48,7 +45,6 @@ enum Instance {
 /// A running server. The fields are dropped in their order.
 pub struct Server {
     instance: Instance,
-    relay: Option<Process>,
     primary_group: Group,
     backup_group: Group,
     directory: TempDir,
@@ -76,10 +72,7 @@ impl Server {
         let primary_prefix = [primary_group.prefix(), environment.server_prefix.clone()].concat();
         let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
         let program = ["/usr/bin/sh".to_owned(), "-ec".into(), script];
-        let is_floor = System::FLOORS.contains(&system);
-        let relay = is_floor.then(|| start_relay(system, directory.path(), &primary_prefix)).transpose()?;
-        let instance = if system == System::Linux || is_floor {
-            let row = &Row { is_on_one_core: row.is_on_one_core || (is_floor && row.cpus == 1), ..*row };
+        let instance = if system == System::Linux {
             let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_prefix, &program)?);
             Instance::Linux { process: Process::spawn(&mut command)?, command }
         } else {
@@ -103,7 +96,7 @@ impl Server {
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
-        Ok(Self { instance, relay, primary_group, backup_group, directory, link: None, network })
+        Ok(Self { instance, primary_group, backup_group, directory, link: None, network })
     }
 
     /// Delays the frames to and from the backup's host, if there is one, by half of `round_trip` each.
@@ -130,15 +123,9 @@ impl Server {
 
     pub fn address(&self) -> SocketAddr {
         match &self.instance {
-            Instance::Linux { .. } if self.relay.is_some() => (Ipv4Addr::LOCALHOST, RELAY_PORT).into(),
             Instance::Linux { .. } => (Ipv4Addr::LOCALHOST, PORT).into(),
             Instance::Pollux { workload, .. } => workload.published(PORT),
         }
-    }
-
-    /// Returns whether the program accepts connections. A relay accepts them earlier.
-    pub fn is_listening(&self) -> bool {
-        self.relay.is_none() || TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)).is_ok()
     }
 
     /// Returns the proportional set size of the program, or of its primary with the cache of its volume. The daemon and
@@ -256,16 +243,6 @@ impl Server {
             Instance::Pollux { workload, .. } => workload.log_tails(),
         }
     }
-}
-
-/// Compiles `relay.c` in `directory`, and starts it for one of [`System::FLOORS`].
-fn start_relay(system: System, directory: &Path, prefix: &[String]) -> Result<Process> {
-    let program = directory.join("relay");
-    let compile = r#"printf %s "$SOURCE" | cc -O2 -x c -o "$PROGRAM" -"#;
-    super::shell(compile, &[("SOURCE", RELAY_SOURCE.as_ref()), ("PROGRAM", &program)])?;
-    let mut command = contained_command(prefix);
-    command.arg(program).args((system == System::Acknowledged).then_some("acknowledge"));
-    Process::spawn(&mut command)
 }
 
 /// Unpacks `archive`, and returns the command that runs `program` in it.
