@@ -2,7 +2,7 @@
 //!
 //! `eth0` (10.78.0.0/24) carries the cluster's own traffic, and `eth1` (10.79.0.0/24) that of clients. In the hub both
 //! are bridges, whose ports are named `eth0-HOST` and `eth1-HOST`. The hub's index follows the last host's, and each
-//! namespace has the addresses that end in its index plus one.
+//! namespace has the addresses that end in its index plus one. A *container* is a further namespace on a host's bridge.
 
 use anyhow::{Context, Result, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -17,6 +17,8 @@ use std::process::{Command, Stdio};
 pub struct HostNetwork {
     prefix: String,
     hub: usize,
+    /// The number of containers. Their indices follow the hub's.
+    containers: usize,
 }
 
 /// Runs `ip` with `flags`, and one command for each line of `commands`. Returns its output.
@@ -39,7 +41,7 @@ impl HostNetwork {
 
     /// Creates `hosts` hosts and the hub. `name` must be unique in this process.
     pub fn create(name: &str, hosts: usize) -> Result<Self> {
-        let network = Self { prefix: format!("px-{name}-{}-", std::process::id()), hub: hosts };
+        let network = Self { prefix: format!("px-{name}-{}-", std::process::id()), hub: hosts, containers: 0 };
         for host in (0..=hosts).rev() {
             let namespace = network.namespace(host);
             ip(&[], &format!("netns add {namespace}"))?;
@@ -120,6 +122,18 @@ impl HostNetwork {
         self.ip(host, &format!("{bridge}\naddress add 10.79.0.{}/24 dev br0\nlink set br0 up", host + 1)).map(drop)
     }
 
+    /// Adds a container to the bridge of [`Self::add_bridge`], and returns its index. Its device `eth0` has `address`,
+    /// which must be on [`Self::SERVICE_SEGMENT`]. A host can have one container, whose port is named `container`.
+    pub fn add_container(&mut self, host: usize, address: Ipv4Addr) -> Result<usize> {
+        let index = self.hub + self.containers + 1;
+        let namespace = self.namespace(index);
+        ip(&[], &format!("netns add {namespace}"))?;
+        self.containers += 1;
+        self.ip(host, &format!("link add name container up master br0 type veth peer name eth0 netns {namespace}"))?;
+        self.ip(index, &format!("address add {address}/24 dev eth0\nlink set eth0 up\nlink set lo up"))?;
+        Ok(index)
+    }
+
     /// Removes the devices that a host's daemon has created for floating addresses, as a reboot does.
     pub(crate) fn remove_workload_devices(&self, host: usize) -> Result<()> {
         for line in self.ip(host, "link")?.lines() {
@@ -147,7 +161,7 @@ impl HostNetwork {
 
 impl Drop for HostNetwork {
     fn drop(&mut self) {
-        for host in 0..=self.hub {
+        for host in 0..=self.hub + self.containers {
             if let Err(error) = ip(&[], &format!("netns del {}", self.namespace(host))) {
                 eprintln!("{error}");
             }
