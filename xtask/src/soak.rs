@@ -123,7 +123,7 @@ const STEPS: &[Step] = &[
     ("kvm", "POLLUX_NESTED_CPUS=2 .ci/lab kvm-check"),
     ("generic-cpus", ".ci/generic-cpus"),
     ("papers", ".ci/lab papers --quick --out target/papers"),
-    ("bench-native", ".ci/lab bench native --out target/bench"),
+    ("bench-native", ".ci/lab bench native --layout spare-core --out target/bench"),
     ("instructions", ".ci/instructions"),
     ("bench-scaling", ".ci/lab bench scaling --out target/bench"),
     ("bench-join", ".ci/lab bench join --out target/bench"),

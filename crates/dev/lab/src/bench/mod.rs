@@ -51,7 +51,7 @@ enum Command {
     Vm(VmArgs),
     /// Compare the CPU time of a VM on several builds, or on QEMU, on one shared CPU (builds.json)
     Builds(builds::BuildsArgs),
-    /// Compare unprotected and protected native workloads with the host's kernel; needs root (native.json)
+    /// Compare native workloads with a Linux container, gVisor and a PostgreSQL standby; needs root (native.json)
     Native(comparison::ComparisonArgs),
     /// Compare builds on protected native workloads, with confidence intervals; needs root (compare.json)
     Compare(comparison::CompareArgs),

@@ -3,13 +3,13 @@
 //! The speed of a shared machine changes within seconds. A turn is much shorter, so such a change affects all builds
 //! alike. The other clients are frozen meanwhile, and their servers are idle.
 
-use super::System;
 use super::counters::{Counters, Figures};
-use super::environment::Environment;
+use super::environment::{CpuLayout, Environment};
 use super::group::Group;
 use super::load::{Clients, ScriptOutput, TIMEOUT};
 use super::rows::{Load, ROWS, Row};
 use super::server::Server;
+use super::system::System;
 use crate::measure::workload::DISK_DIRECTORY;
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
@@ -73,6 +73,8 @@ impl Client {
 /// Measures `row` with a backup, for about `duration` on each of `builds`. Returns the figures of each.
 pub fn measure_round(
     row: &Row,
+    system: System,
+    layout: CpuLayout,
     builds: &[PathBuf],
     duration: Duration,
     environment: &Environment,
@@ -82,10 +84,10 @@ pub fn measure_round(
     let is_timed = matches!(row.load, Load::Timed(..));
     let directory = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(DISK_DIRECTORY)?;
     let copies = copy_builds(builds, directory.path())?;
-    let mut servers = start_servers(row, &copies, environment)?;
+    let mut servers = start_servers(row, system, layout, &copies, environment)?;
     let mut count = 0;
     for server in &mut servers {
-        server.enter_network()?;
+        server.enter_client_host()?;
         count = count.max(Clients { server, root, duration, loaded_s: 0 }.warm_up(row)?);
     }
     if is_timed {
@@ -95,7 +97,7 @@ pub fn measure_round(
 
     let mut clients = Vec::new();
     for (index, server) in servers.iter_mut().enumerate() {
-        server.enter_network()?;
+        server.enter_client_host()?;
         let arguments = Clients { server, root, duration, loaded_s: 0 }.arguments(script, count);
         clients.push(Client::start(Group::create(&environment.scratch, &format!("client{index}"))?, &arguments)?);
     }
@@ -138,11 +140,17 @@ fn copy_builds(builds: &[PathBuf], directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(copies)
 }
 
-fn start_servers(row: &Row, builds: &[PathBuf], environment: &Environment) -> Result<Vec<Server>> {
+fn start_servers(
+    row: &Row,
+    system: System,
+    layout: CpuLayout,
+    builds: &[PathBuf],
+    environment: &Environment,
+) -> Result<Vec<Server>> {
     // The threads must find this archive in the cache.
     environment.roots.archive(row.program, &environment.scratch)?;
     in_parallel(builds, |build| {
-        let mut server = Server::start(row, System::Protected, build, environment)
+        let mut server = Server::start(row, system, layout, build, environment)
             .with_context(|| format!("cannot start a cluster with {}", build.display()))?;
         let root = &environment.roots.debian;
         Clients { server: &mut server, root, duration: Duration::ZERO, loaded_s: 0 }.prepare(row)?;

@@ -4,6 +4,7 @@ use super::alternation::{measure_round, row_names};
 use super::environment::{CpuLayout, Environment};
 use super::ratio::Ratio;
 use super::rows::{self, Row};
+use super::system::System;
 use super::{median, number, write_json};
 use anyhow::{Context, Result};
 use clap::Args;
@@ -29,8 +30,8 @@ pub struct CompareArgs {
     /// How long each build has the load in each round, after a warm-up
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
-    /// Which processes may use which CPUs
-    #[arg(long, default_value = "equal-hosts")]
+    /// The CPUs of the server's host
+    #[arg(long, default_value = "one-core")]
     layout: CpuLayout,
     #[command(flatten)]
     debian: DebianSource,
@@ -46,8 +47,8 @@ pub fn compare(args: &CompareArgs, out: &Path) -> Result<bool> {
         builds.push(build.canonicalize().with_context(|| format!("cannot find the build {}", build.display()))?);
     }
     let rows = rows::select(&args.only);
-    let environment = Environment::prepare(&rows, args.layout, &args.debian)?;
-    let mut data = json!({ "builds": args.builds, "host": crate::bench::report::describe_host() });
+    let environment = Environment::prepare(&rows, &args.debian)?;
+    let mut data = json!({ "builds": args.builds, "host": environment.host });
     for row in rows {
         let samples = measure_row(row, &builds, args, &environment)?;
         print_table(row, &args.builds, &samples);
@@ -68,7 +69,7 @@ fn measure_row(row: &Row, builds: &[PathBuf], args: &CompareArgs, environment: &
         let first = round % builds.len();
         let mut ordered = builds.to_vec();
         ordered.rotate_left(first);
-        let mut results = measure_round(row, &ordered, args.duration.0, environment)?;
+        let mut results = measure_round(row, System::Protected, args.layout, &ordered, args.duration.0, environment)?;
         results.rotate_right(first);
         for (build, figures) in results.into_iter().enumerate() {
             for (figure, value) in figures {

@@ -6,6 +6,7 @@
 use super::alternation::{RATE, measure_round};
 use super::counters::{CPU_TIME, Figures, SEEKS};
 use super::environment::{CpuLayout, Environment};
+use super::system::System;
 use super::{rows, write_json};
 use anyhow::{Context, Result};
 use clap::Args;
@@ -39,14 +40,15 @@ pub fn count(args: &CountsArgs, out: &Path) -> Result<bool> {
         recorded = serde_json::from_slice(&bytes).with_context(|| format!("cannot parse {}", path.display()))?;
     }
     let rows = rows::select(&[ROW.into()]);
-    let environment = Environment::prepare(&rows, CpuLayout::EqualHosts, &args.debian)?;
+    let environment = Environment::prepare(&rows, &args.debian)?;
     let builds = [pollux_demo::processes::binary()?];
     let mut counts = Figures::new();
     for round in 0..MAX_ROUNDS {
         if round >= MIN_ROUNDS && regressions(&counts, &recorded).is_empty() {
             break;
         }
-        let figures = measure_round(rows[0], &builds, DURATION, &environment)?.remove(0);
+        let figures =
+            measure_round(rows[0], System::Published, CpuLayout::OneCore, &builds, DURATION, &environment)?.remove(0);
         for (name, value) in without_seeks(&figures) {
             // A daemon has no part in a request.
             let depends_on_time = name == RATE || name.starts_with(CPU_TIME) || name.ends_with("daemon");

@@ -1,7 +1,8 @@
 //! The clients: they wait until a server is ready, apply a row's load, and time it with the host's clock.
 
+use super::container::contained_command;
 use super::rows::{CLIENT_FUNCTIONS, Load, Row};
-use super::server::{Server, contained_command};
+use super::server::Server;
 use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use pollux_api::ReplicaStatus;
@@ -30,6 +31,8 @@ pub struct Sample {
     pub value: f64,
     /// The CPU time of the primary and of the backup for each request, in µs. For an idle server, in each second.
     pub cpu_us: [f64; 2],
+    /// The part of the primary's CPU time that its workers have used. Only a workload has this.
+    pub workers_cpu_us: Option<f64>,
     /// The 99th percentile of the response time, if the client reports it.
     pub p99_ms: Option<f64>,
     /// `None` if the workload has no backup, or only one CPU.
@@ -289,9 +292,7 @@ impl Clients<'_> {
     pub fn prepare(&mut self, row: &Row) -> Result<()> {
         self.wait_until_ready(row)?;
         self.run(row.prepare, 1)?;
-        if row.cpus == 1 {
-            self.server.wait_for_replay(TIMEOUT)?;
-        }
+        self.server.wait_for_replay(TIMEOUT)?;
         self.server.add_round_trip(Duration::from_micros(row.round_trip_us))
     }
 
@@ -334,8 +335,10 @@ impl Clients<'_> {
         let status_before = if row.cpus > 1 { self.server.protected_status()? } else { None };
         let start = Instant::now();
         let before = self.server.cpu_us()?;
+        let workers_before = self.server.workers_cpu_us()?;
         let Measurement { value, requests, p99_ms } = self.apply(row, count)?;
         let after = self.server.cpu_us()?;
+        let workers_after = self.server.workers_cpu_us()?;
         let time = start.elapsed();
         let mut checkpoints = None;
         if let Some(before) = status_before {
@@ -350,6 +353,7 @@ impl Clients<'_> {
         Ok(Sample {
             value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },
             cpu_us,
+            workers_cpu_us: workers_before.zip(workers_after).map(|(before, after)| (after - before) / requests),
             p99_ms,
             checkpoints,
             lock_us,

@@ -1,11 +1,12 @@
-//! `bench native`: runs the same programs on the host's kernel, and as native workloads with and without a backup. The
-//! systems take turns within each row, and share the host's cores with the clients.
+//! `bench native`: runs the same programs in a Linux container, as native workloads with and without a backup, and on
+//! the peers of [`System`]. The systems take turns within each row.
 //!
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
 mod alternation;
 mod chart;
 mod compare;
+mod container;
 mod counters;
 mod counts;
 mod environment;
@@ -16,27 +17,29 @@ mod ratio;
 mod roots;
 mod rows;
 mod server;
+mod system;
 
 pub use compare::{CompareArgs, compare};
 pub use counts::{CountsArgs, count};
 
 use super::results::median;
 use anyhow::{Context, Result, ensure};
+use clap::Args;
 use clap::builder::PossibleValuesParser;
-use clap::{Args, ValueEnum};
 use environment::{CpuLayout, Environment};
 use load::{CheckpointCost, Clients, Sample};
 use pollux_demo::guest_files::DebianSource;
 use rows::{Load, ROWS, Row};
 use serde_json::json;
 use server::Server;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
+use system::System;
 
 #[derive(Args, Clone, Debug)]
 pub struct ComparisonArgs {
-    /// Rows to measure [default: all]
+    /// Rows to measure [default: all for which the layout has enough CPUs]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.name)))]
     only: Vec<String>,
@@ -50,35 +53,11 @@ pub struct ComparisonArgs {
     /// How long each load runs, after a warm-up
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
-    /// Which processes may use which CPUs
-    #[arg(long, default_value = "shared")]
+    /// The CPUs of the server's host
+    #[arg(long, default_value = "one-core")]
     layout: CpuLayout,
     #[command(flatten)]
     debian: DebianSource,
-}
-
-/// What runs a server.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
-#[serde(rename_all = "kebab-case")]
-enum System {
-    /// The host's kernel: the same root file system in a chroot, on the loopback interface
-    Linux,
-    /// A workload of a cluster without a backup, behind a published port
-    Alone,
-    /// The same with a backup
-    Protected,
-}
-
-impl System {
-    const COLUMNS: [Self; 3] = [Self::Linux, Self::Alone, Self::Protected];
-
-    fn applies_to(self, row: &Row) -> bool {
-        match self {
-            Self::Alone if row.round_trip_us > 0 => false,
-            Self::Linux | Self::Alone => !matches!(row.load, Load::Join),
-            Self::Protected => true,
-        }
-    }
 }
 
 /// The samples of one row. A system whose measurement failed has none.
@@ -94,7 +73,7 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> Result<String> {
 /// Measures `rows` in turn on one server, and returns a sample for each.
 fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &Environment) -> Result<Vec<Sample>> {
     let start_as = if matches!(rows[0].load, Load::Join) { System::Alone } else { system };
-    let mut server = Server::start(rows[0], start_as, &pollux_demo::processes::binary()?, environment)?;
+    let mut server = Server::start(rows[0], start_as, args.layout, &pollux_demo::processes::binary()?, environment)?;
     let mut clients =
         Clients { server: &mut server, root: &environment.roots.debian, duration: args.duration.0, loaded_s: 0 };
     let samples: Result<Vec<_>> = rows.iter().map(|row| clients.measure(row)).collect();
@@ -105,8 +84,11 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &E
 /// Measures the selected rows, prints the tables and writes `native.json` and `native.svg`. Returns false if a
 /// measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
-    let selected = rows::select(&args.only);
-    let environment = Environment::prepare(&selected, args.layout, &args.debian)?;
+    let mut selected = rows::select(&args.only);
+    if args.only.is_empty() {
+        selected.retain(|row| row.fits(args.layout));
+    }
+    let environment = Environment::prepare(&selected, &args.debian)?;
     let load_before = super::load_average();
     let mut results = Vec::new();
     let mut succeeded = true;
@@ -135,7 +117,8 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     println!("{}", table.join("\n"));
     let data = json!({
         "command": std::env::args().skip(1).collect::<Vec<_>>(),
-        "host": super::report::describe_host(),
+        "host": environment.host,
+        "layout": args.layout,
         "file_system": environment.file_system,
         "load_before_1_5_15_min": load_before,
         "samples": results.iter().map(|(row, cells)| (row.name, cells)).collect::<BTreeMap<_, _>>(),
@@ -157,7 +140,11 @@ fn number(value: f64) -> String {
 }
 
 fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> Option<f64> {
-    median(&cells.get(&system)?.iter().map(field).collect::<Vec<_>>())
+    median_of_some(cells, system, |sample| Some(field(sample)))
+}
+
+fn median_of_some(cells: &Cells, system: System, field: impl Fn(&Sample) -> Option<f64>) -> Option<f64> {
+    median(&Vec::from_iter(cells.get(&system)?.iter().filter_map(field)))
 }
 
 /// Returns a system's value in each round, as a fraction of the kernel's.
@@ -178,34 +165,59 @@ fn cell(row: &Row, cells: &Cells, system: System) -> String {
     }
 }
 
-fn line(row: &Row, cells: &Cells) -> String {
-    let values = System::COLUMNS.into_iter().map(|system| cell(row, cells, system));
-    let sides = System::COLUMNS.into_iter().map(|system| (system, 0)).chain([(System::Protected, 1)]);
-    let cpu = sides.map(|(system, side)| number(median_of(cells, system, |it| it.cpu_us[side]).unwrap_or(f64::NAN)));
-    let p99 = System::COLUMNS.map(|system| {
-        let samples = cells.get(&system).into_iter().flatten();
-        number(median(&Vec::from_iter(samples.filter_map(|sample| sample.p99_ms))).unwrap_or(f64::NAN))
-    });
-    format!("| {} | {} |", row.title, values.chain(cpu).chain(p99).collect::<Vec<_>>().join(" | "))
+/// Formats the CPU time for each request as `FIRST_HOST (WORKERS) + SECOND_HOST`, without the parts that do not exist.
+fn cpu_cell(cells: &Cells, system: System) -> Option<String> {
+    let first = median_of(cells, system, |sample| sample.cpu_us[0]).filter(|us| us.is_finite())?;
+    let mut text = number(first);
+    if let Some(workers) = median_of_some(cells, system, |sample| sample.workers_cpu_us) {
+        text += &format!(" ({})", number(workers));
+    }
+    let second = median_of(cells, system, |sample| sample.cpu_us[1])?;
+    if !matches!(system, System::Linux | System::Alone | System::Gvisor) {
+        text += &format!(" + {}", number(second));
+    }
+    Some(text)
 }
 
-/// Returns the lines of the Markdown tables: of speeds, and of the other figures.
-fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
+/// Returns the lines of a Markdown table with a column for each system, after an empty line. A row without any cell is
+/// left out, and so is a table without rows.
+fn table(
+    heading: &str,
+    results: &[(&Row, Cells)],
+    cell: impl Fn(&Row, &Cells, System) -> Option<String>,
+) -> Vec<String> {
+    let systems = BTreeSet::from_iter(results.iter().flat_map(|(_, cells)| cells.keys().copied()));
     let mut lines = Vec::new();
-    for (is_speed, first) in [(true, "Speed (Linux = 1) | Linux, per s"), (false, "Figure | Linux")] {
-        let mut rows = results.iter().filter(|(row, _)| row.is_speed() == is_speed).peekable();
-        if rows.peek().is_some() {
-            lines.extend((!lines.is_empty()).then(String::new));
-            let cpu = "CPU µs per request: Linux | Alone | Primary | Backup";
-            let p99 = "p99, ms: Linux | Alone | Protected";
-            lines.push(format!("| {first} | Alone | Protected | {cpu} | {p99} |"));
-            lines.push(format!("|---|{}", "---:|".repeat(10)));
-            lines.extend(rows.map(|(row, cells)| line(row, cells)));
+    for (row, cells) in results {
+        let texts = Vec::from_iter(systems.iter().map(|system| cell(row, cells, *system)));
+        if texts.iter().any(Option::is_some) {
+            let texts = Vec::from_iter(texts.iter().map(|text| text.as_deref().unwrap_or("–")));
+            lines.push(format!("| {} | {} |", row.title, texts.join(" | ")));
         }
     }
+    if lines.is_empty() {
+        return lines;
+    }
+    let titles = Vec::from_iter(systems.iter().map(|system| system.title())).join(" | ");
+    let rule = format!("|---|{}", "---:|".repeat(systems.len()));
+    [vec![String::new(), format!("| {heading} | {titles} |"), rule], lines].concat()
+}
+
+/// Returns the lines of all Markdown tables.
+fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
+    let mut lines = table("Speed: Linux per s; the others with Linux = 1", results, |row, cells, system| {
+        row.is_speed().then(|| cell(row, cells, system))
+    });
+    lines.extend(table("Figure", results, |row, cells, system| (!row.is_speed()).then(|| cell(row, cells, system))));
+    lines.extend(table("CPU µs per request: first host (its workers) + second host", results, |_, cells, system| {
+        cpu_cell(cells, system)
+    }));
+    lines.extend(table("p99, ms", results, |_, cells, system| {
+        median_of_some(cells, system, |sample| sample.p99_ms).map(number)
+    }));
     lines.extend(checkpoint_table(results));
     lines.extend(model::table(results));
-    lines
+    lines.into_iter().skip_while(String::is_empty).collect()
 }
 
 /// Returns the lines of the table for the protected workloads with several CPUs, or none.
@@ -237,13 +249,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_shows_speeds_and_marks_failed_and_missing_systems() {
+    fn tables_show_speeds_and_mark_failed_systems() {
         let samples = |values: &[f64]| {
             values
                 .iter()
                 .map(|&value| Sample {
                     value,
                     cpu_us: [12.0, 3.0],
+                    workers_cpu_us: Some(5.0),
                     p99_ms: Some(2.0),
                     checkpoints: None,
                     lock_us: None,
@@ -255,7 +268,11 @@ mod tests {
             (System::Alone, &[]),
             (System::Protected, &[100.0, 900.0, 300.0]),
         ];
-        let text = line(&ROWS[1], &cells.map(|(system, values)| (system, samples(values))).into());
-        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 12.0 | – | 12.0 | 3.00 | 2.00 | – | 2.00 |");
+        let lines = tables(&[(&ROWS[1], cells.map(|(system, values)| (system, samples(values))).into())]);
+        let rows = Vec::from_iter(lines.iter().filter_map(|line| line.strip_prefix("| `fork` ")));
+        assert_eq!(
+            rows,
+            ["| 400 | failed | 0.50 |", "| 12.0 (5.00) | – | 12.0 (5.00) + 3.00 |", "| 2.00 | – | 2.00 |"]
+        );
     }
 }

@@ -4,6 +4,8 @@
 //! scripts get `$HOST` and `$PORT`, and a load also gets the number of requests or of seconds, `$N`. It may print lines
 //! `NAME VALUE` with the figures that it has measured: `requests`, `rate` for requests per second, `p50_us` and `p99_us`.
 
+use super::environment::CpuLayout;
+
 /// The port that the scripts name.
 pub const PORT: u16 = 8000;
 
@@ -35,10 +37,19 @@ pub struct Program {
     pub start: &'static str,
     /// A client script that succeeds once the server is ready.
     pub probe: &'static str,
+    pub standby: Option<StandbyScripts>,
+}
+
+/// What runs before [`Program::start`] in two containers, so that one is the synchronous standby of the other.
+pub struct StandbyScripts {
+    pub primary: &'static str,
+    /// `$SERVER` is the primary's address.
+    pub standby: &'static str,
 }
 
 /// See `jobs.c`. `$MIB` is the row's [`Row::resident_mib`].
-const JOBS: Program = Program { paths: "", source: "", build: "", setup: "", start: "exec /jobs $MIB", probe: "" };
+const JOBS: Program =
+    Program { paths: "", source: "", build: "", setup: "", start: "exec /jobs $MIB", probe: "", standby: None };
 
 const SQLITE: Program = Program {
     paths: "/usr/bin/sqlite3 /usr/bin/yes /usr/bin/head",
@@ -51,16 +62,23 @@ const SQLITE: Program = Program {
 const POSTGRES: Program = Program {
     paths: "/usr/lib/postgresql/*/bin/postgres /usr/lib/postgresql/*/bin/initdb /usr/lib/postgresql/*/bin/pg_ctl \
             /usr/lib/postgresql/*/bin/pgbench /usr/lib/postgresql/*/lib/plpgsql.so \
-            /usr/lib/postgresql/*/lib/dict_snowball.so /usr/share/postgresql /usr/share/zoneinfo",
+            /usr/lib/postgresql/*/lib/libpqwalreceiver.so /usr/lib/postgresql/*/lib/dict_snowball.so \
+            /usr/share/postgresql /usr/share/zoneinfo",
     setup: "bin=$(echo /usr/lib/postgresql/*/bin)
         as postgres $bin/initdb -D /tmp/data -A trust --no-sync --locale=C --wal-segsize=4
-        echo 'host all all all trust' >> /tmp/data/pg_hba.conf
+        printf 'host %s all all trust\\n' all replication >> /tmp/data/pg_hba.conf
         as postgres $bin/pg_ctl -D /tmp/data -o '-k /tmp' -w start
         as postgres $bin/pgbench -h /tmp -i -s 4 -q
         as postgres $bin/pg_ctl -D /tmp/data -w stop",
     start: "cp -a /tmp/data /data/pg
         as postgres /usr/lib/postgresql/*/bin/postgres -D /data/pg -h 0.0.0.0 -p 8000 -k /tmp",
-    probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p $PORT -U postgres",
+    // The commit waits for the standby, if there is one.
+    probe: "/usr/lib/postgresql/*/bin/psql -Xq -h $HOST -p $PORT -U postgres -c 'create temporary table probe ()'",
+    standby: Some(StandbyScripts {
+        primary: r#"echo "synchronous_standby_names = '*'" >> /tmp/data/postgresql.conf"#,
+        standby: r#"printf '%s\n' "primary_conninfo = 'host=$SERVER port=8000 user=postgres'" \
+            'wal_retrieve_retry_interval = 100' >> /tmp/data/postgresql.conf; : > /tmp/data/standby.signal"#,
+    }),
     ..JOBS
 };
 
@@ -284,27 +302,14 @@ pub struct Row {
     pub background: &'static str,
     /// The memory that [`JOBS`] fills.
     pub resident_mib: u32,
-    /// Whether the server on Linux is held to one core.
-    pub is_on_one_core: bool,
-    /// The workload's number of CPUs.
+    /// The number of CPUs of the workload, and of the program on Linux.
     pub cpus: u32,
     /// What is added to each round trip between the hosts, in µs.
     pub round_trip_us: u64,
 }
 
 const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load) -> Row {
-    Row {
-        name,
-        title,
-        program,
-        load,
-        prepare: "",
-        background: "",
-        resident_mib: 0,
-        is_on_one_core: false,
-        cpus: 1,
-        round_trip_us: 0,
-    }
+    Row { name, title, program, load, prepare: "", background: "", resident_mib: 0, cpus: 1, round_trip_us: 0 }
 }
 
 const fn on_two_cpus(row: Row) -> Row {
@@ -316,6 +321,11 @@ const fn distant(round_trip_us: u64, row: Row) -> Row {
 }
 
 impl Row {
+    /// Returns whether the server's host has enough CPUs.
+    pub fn fits(&self, layout: CpuLayout) -> bool {
+        self.cpus as usize <= layout.server_cpu_count()
+    }
+
     /// Returns whether the value is a rate, which the report divides by the kernel's.
     pub fn is_speed(&self) -> bool {
         matches!(self.load, Script(_) | Fixed(..) | Timed(..) | Clients(..))
@@ -353,7 +363,8 @@ pub const ROWS: &[Row] = &[
     row("fork", "`fork`", &JOBS, Script("job fork")),
     row("exec", "`fork` and `exec`", &JOBS, Script("job exec")),
     row("pgbench", "pgbench, 4 clients", &POSTGRES, Timed("pgbench", 2)),
-    row("pgbench-select", "the same, read-only", &POSTGRES, Timed("pgbench -S", 2)),
+    row("pgbench-select", "read-only pgbench, 4 clients", &POSTGRES, Timed("pgbench -S", 2)),
+    row("pgbench-32", "pgbench `-N`, 32 clients", &POSTGRES, Timed("pgbench -N -c 32", 2)),
     row("node", "Node.js, JSON over HTTP, 16 clients", &NODE, Timed("json", 3)),
     row("go", "Go, the same", &GO, Timed("json", 1)),
     row("java", "Java, the same, after 5 s of load", &JAVA, Timed("json", 5)),
@@ -367,8 +378,8 @@ pub const ROWS: &[Row] = &[
     row("redis-pipelined", "Redis, 50 clients, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16")),
     Row { prepare: LARGE_VALUE,
         ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1")) },
-    Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done", is_on_one_core: true,
-        ..row("mariadb", "MariaDB inserts beside a computing query, on one core", &MARIADB, Script(INSERTS)) },
+    Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done",
+        ..row("mariadb", "MariaDB inserts beside a computing query", &MARIADB, Script(INSERTS)) },
     Row { resident_mib: 200,
         ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200)) },
     row("compute", "2 computing processes", &JOBS, Script("job compute")),

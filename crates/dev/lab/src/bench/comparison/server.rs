@@ -1,45 +1,132 @@
 //! Runs a row's program on one system, and accounts for its CPU time.
 //!
+//! Two hosts and the clients have network namespaces of their own. The server is on the bridge of the first host, at
+//! the same address on every system but [`System::Published`].
+//!
 //! Each host has a control group, which counts the CPU time of all its processes, including those that have exited. On
 //! every system, the program's `/data` is on the same file system of the host.
 
-use super::System;
-use super::environment::Environment;
+use super::container::{Container, ContainerSpec, Runtime, steer_packets};
+use super::environment::{CpuLayout, Environment, move_to_cpus, taskset_prefix};
 use super::group::{GROUP_EXIT_TIMEOUT, Group};
 use super::rows::{PORT, Row, SERVER_FUNCTIONS};
+use super::system::System;
 use crate::link::Link;
 use crate::measure::workload::{self, DISK_DIRECTORY, Side, Workload};
-use crate::process::{Process, output_of};
+use crate::process::output_of;
 use crate::wire::LinkConditions;
-use anyhow::{Result, ensure};
-use pollux_demo::processes::command_with_prefix;
-use pollux_testbed::{HostNetwork, Signal, wait_until};
+use anyhow::{Context, Result, ensure};
+use pollux_testbed::{HostNetwork, wait_until};
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
+/// The floating address, or that of the container. It is on [`HostNetwork::SERVICE_SEGMENT`], as is the next one.
+const SERVER_IP: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 50);
+const STANDBY_IP: Ipv4Addr = Ipv4Addr::new(10, 79, 0, 51);
 const VOLUME_SIZE: &str = "1G";
-/// Runs the arguments in the root `$0`.
-const CHROOT_SCRIPT: &str = r#"mount --rbind /dev "$0/dev"; mount -t proc proc "$0/proc"; exec chroot "$0" "$@""#;
-
-/// Returns a command that runs its further arguments in namespaces of their own, after `prefix`. All their processes end
-/// with the command, and that with the calling thread.
-pub fn contained_command(prefix: &[String]) -> Command {
-    let mut command = command_with_prefix(prefix, Path::new("setpriv"));
-    command.args(["--pdeathsig", "KILL", "unshare", "--pid", "--ipc", "--mount", "--kill-child"]);
-    command.stdin(Stdio::null());
-    command
-}
+/// As it appears in `/proc/PID/cmdline`.
+const WORKER_ARGUMENT: &str = "\0guest-process\0";
 
 enum Instance {
-    Linux { process: Process, command: Box<Command> },
-    Pollux { workload: Box<Workload>, args: Vec<String> },
+    /// The server, and then its standby if it has one.
+    Containers(Vec<Container>),
+    Pollux {
+        workload: Box<Workload>,
+        args: Vec<String>,
+    },
+}
+
+/// The parts of a server that is being started.
+struct Setup<'a> {
+    row: &'a Row,
+    system: System,
+    archive: PathBuf,
+    directory: &'a Path,
+    server_cpus: &'a [usize],
+    primary_group: &'a Group,
+    backup_group: &'a Group,
+}
+
+impl Setup<'_> {
+    /// Returns the command that runs `preparation` and then the server.
+    fn program(&self, preparation: &str) -> Vec<String> {
+        let variables = format!("MIB={} SERVER={SERVER_IP}", self.row.resident_mib);
+        let script = [SERVER_FUNCTIONS, &variables, preparation, self.row.program.start].join("\n");
+        vec!["/usr/bin/sh".into(), "-ec".into(), script]
+    }
+
+    fn start_containers(&self, network: &mut HostNetwork) -> Result<Instance> {
+        let host = Side::Primary.host();
+        let index = network.add_container(host, SERVER_IP)?;
+        let (program_cpus, spare_cpus) = self.server_cpus.split_at(self.row.cpus as usize);
+        if let Some(&cpu) = spare_cpus.first() {
+            steer_packets(network, host, index, cpu)?;
+        }
+        // The network stack of gVisor is in its own process, which therefore gets the spare CPU.
+        let (runtime, cpus) = match self.system {
+            System::Gvisor => (Runtime::Gvisor, self.server_cpus),
+            _ => (Runtime::Linux, program_cpus),
+        };
+        let server = ContainerSpec {
+            runtime,
+            archive: &self.archive,
+            directory: self.directory.join("server"),
+            namespace: network.namespace(index),
+            prefix: [self.primary_group.prefix(), taskset_prefix(cpus)].concat(),
+            program: self.program(""),
+        };
+        if self.system != System::Standby {
+            return Ok(Instance::Containers(vec![Container::start(&server)?]));
+        }
+        let scripts = self.row.program.standby.as_ref().context("the program has no standby")?;
+        let index = network.add_container(Side::Backup.host(), STANDBY_IP)?;
+        let standby = ContainerSpec {
+            directory: self.directory.join("standby"),
+            namespace: network.namespace(index),
+            prefix: self.backup_group.prefix(),
+            program: self.program(scripts.standby),
+            ..server
+        };
+        let server = ContainerSpec { program: self.program(scripts.primary), ..server };
+        Ok(Instance::Containers(vec![Container::start(&server)?, Container::start(&standby)?]))
+    }
+
+    fn start_workload(&self, network: Arc<HostNetwork>, pollux: &Path) -> Result<Instance> {
+        let mut layout = workload::layout(Some(network))?;
+        layout.flags.push("--bridge=br0".into());
+        for host in &mut layout.hosts {
+            host.pollux = pollux.into();
+        }
+        layout.hosts[Side::Primary.host()].wrapper =
+            [self.primary_group.prefix(), taskset_prefix(self.server_cpus)].concat();
+        layout.hosts[Side::Backup.host()].wrapper = self.backup_group.prefix();
+        let mut args = vec![
+            format!("--volume={}/data.img:/data,size={VOLUME_SIZE}", self.directory.display()),
+            format!("--rootfs={}", self.archive.display()),
+        ];
+        args.push(match self.system {
+            System::Published => format!("--publish={PORT}:{PORT}"),
+            _ => format!("--ip={SERVER_IP}/24"),
+        });
+        match self.system {
+            System::Journal => args.push("--strategy=journal".into()),
+            System::Remus => args.push("--strategy=remus".into()),
+            _ => {}
+        }
+        if self.row.cpus > 1 {
+            args.push(format!("--parallel-threads={}", self.row.cpus));
+        }
+        args.push("--".into());
+        args.extend(self.program(""));
+        let workload = Workload::start(layout, self.system != System::Alone, &args)?;
+        Ok(Instance::Pollux { workload: Box::new(workload), args })
+    }
 }
 
 /// A running server. The fields are dropped in their order.
@@ -47,56 +134,67 @@ pub struct Server {
     instance: Instance,
     primary_group: Group,
     backup_group: Group,
-    directory: TempDir,
+    _directory: TempDir,
     /// That of the backup's host, if it is delayed.
     link: Option<Link>,
     network: Arc<HostNetwork>,
+    client_cpus: Vec<usize>,
+    system: System,
+    is_lockstep: bool,
 }
 
 impl Server {
-    /// Starts the program of `row`, and moves the calling thread into the server's network namespace. `pollux` is the
-    /// binary of both hosts.
-    pub fn start(row: &Row, system: System, pollux: &Path, environment: &Environment) -> Result<Self> {
+    /// Starts the program of `row`, and calls [`Self::enter_client_host`]. `pollux` is the binary of both hosts.
+    pub fn start(
+        row: &Row,
+        system: System,
+        layout: CpuLayout,
+        pollux: &Path,
+        environment: &Environment,
+    ) -> Result<Self> {
         static STARTS: AtomicU32 = AtomicU32::new(0);
         let id = STARTS.fetch_add(1, Ordering::Relaxed);
-        // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
-        let is_distant = row.round_trip_us > 0 && system == System::Protected;
-        let hosts = if is_distant { workload::HOSTS } else { 0 };
-        let network = Arc::new(HostNetwork::create(&format!("bench{id}"), hosts)?);
+        ensure!(row.fits(layout), "cannot give {} its {} CPUs without --layout spare-core", row.name, row.cpus);
+        // The second host inherits these CPUs.
+        let client_cpus = environment.client_cpus(layout).to_vec();
+        move_to_cpus(&client_cpus)?;
+        let mut network = HostNetwork::create(&format!("bench{id}"), workload::HOSTS)?;
+        for host in 0..workload::HOSTS {
+            network.add_bridge(host)?;
+        }
         network.enter(network.hub())?;
         let scratch = &environment.scratch;
-        let archive = &environment.roots.archive(row.program, scratch)?;
         let directory = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(DISK_DIRECTORY)?;
         let primary_group = Group::create(scratch, &format!("primary{id}"))?;
         let backup_group = Group::create(scratch, &format!("backup{id}"))?;
-        let primary_prefix = [primary_group.prefix(), environment.server_prefix.clone()].concat();
-        let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
-        let program = ["/usr/bin/sh".to_owned(), "-ec".into(), script];
-        let instance = if system == System::Linux {
-            let mut command = Box::new(chroot_command(row, archive, directory.path(), &primary_prefix, &program)?);
-            Instance::Linux { process: Process::spawn(&mut command)?, command }
+        let setup = Setup {
+            row,
+            system,
+            archive: environment.roots.archive(row.program, scratch)?,
+            directory: directory.path(),
+            server_cpus: environment.server_cpus(layout),
+            primary_group: &primary_group,
+            backup_group: &backup_group,
+        };
+        let (instance, network) = if system.is_pollux() {
+            let network = Arc::new(network);
+            (setup.start_workload(network.clone(), pollux)?, network)
         } else {
-            let mut layout = workload::layout(is_distant.then(|| network.clone()))?;
-            for host in &mut layout.hosts {
-                host.pollux = pollux.into();
-            }
-            layout.hosts[Side::Primary.host()].wrapper = primary_prefix;
-            layout.hosts[Side::Backup.host()].wrapper = backup_group.prefix();
-            let mut args = vec![
-                format!("--publish={PORT}:{PORT}"),
-                format!("--volume={}/data.img:/data,size={VOLUME_SIZE}", directory.path().display()),
-                format!("--rootfs={}", archive.display()),
-            ];
-            if row.cpus > 1 {
-                args.push(format!("--parallel-threads={}", row.cpus));
-            }
-            args.push("--".into());
-            args.extend(program);
-            Instance::Pollux { workload: Box::new(Workload::start(layout, system == System::Protected, &args)?), args }
+            (setup.start_containers(&mut network)?, Arc::new(network))
         };
         // Otherwise the program's first `fsync` would wait for the files that the start has written.
         rustix::fs::syncfs(File::open(directory.path())?)?;
-        Ok(Self { instance, primary_group, backup_group, directory, link: None, network })
+        Ok(Self {
+            instance,
+            primary_group,
+            backup_group,
+            _directory: directory,
+            link: None,
+            network,
+            client_cpus,
+            system,
+            is_lockstep: system.is_lockstep(row),
+        })
     }
 
     /// Delays the frames to and from the backup's host, if there is one, by half of `round_trip` each.
@@ -108,8 +206,9 @@ impl Server {
         link.set_conditions(LinkConditions { delay: round_trip / 2, ..LinkConditions::default() })
     }
 
-    /// Moves the calling thread into the server's network namespace.
-    pub fn enter_network(&self) -> Result<()> {
+    /// Moves the calling thread to the network namespace and the CPUs of this server's clients.
+    pub fn enter_client_host(&self) -> Result<()> {
+        move_to_cpus(&self.client_cpus)?;
         self.network.enter(self.network.hub())
     }
 
@@ -122,9 +221,9 @@ impl Server {
     }
 
     pub fn address(&self) -> SocketAddr {
-        match &self.instance {
-            Instance::Linux { .. } => (Ipv4Addr::LOCALHOST, PORT).into(),
-            Instance::Pollux { workload, .. } => workload.published(PORT),
+        match self.system {
+            System::Published => (HostNetwork::service_ip(Side::Primary.host()), PORT).into(),
+            _ => (SERVER_IP, PORT).into(),
         }
     }
 
@@ -144,11 +243,11 @@ impl Server {
                 kib.unwrap_or(0) << 10
             };
             let command = read("cmdline");
-            if command.contains("\0guest-process\0") {
+            if is_worker(pid) {
                 memory_file_bytes = fs::metadata(format!("/proc/{pid}/fd/1"))?.blocks() * 512;
             }
             match self.instance {
-                Instance::Linux { .. } => total += size("Pss:"),
+                Instance::Containers(_) => total += size("Pss:"),
                 Instance::Pollux { .. } if command.contains("\0serve\0") => {}
                 Instance::Pollux { .. } => total += size("Pss_Anon:") + size("Pss_File:"),
             }
@@ -159,7 +258,7 @@ impl Server {
     /// Opens the memory file of the primary, unless the program runs on Linux.
     pub fn memory_file(&self) -> Result<Option<File>> {
         for pid in self.primary_group.processes()? {
-            if fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("\0guest-process\0") {
+            if is_worker(pid) {
                 return Ok(Some(File::open(format!("/proc/{pid}/fd/1"))?));
             }
         }
@@ -170,11 +269,11 @@ impl Server {
     pub fn start_again(&mut self) -> Result<Instant> {
         let address = self.address();
         match &mut self.instance {
-            Instance::Linux { process, command } => {
-                process.signal(Signal::KILL)?;
+            Instance::Containers(containers) => {
+                containers[0].kill()?;
                 wait_until(GROUP_EXIT_TIMEOUT, || Ok(TcpStream::connect(address).err()))?;
                 let started = Instant::now();
-                *process = Process::spawn(command)?;
+                containers[0].start_again()?;
                 Ok(started)
             }
             Instance::Pollux { workload, args } => {
@@ -204,18 +303,20 @@ impl Server {
     /// Fails if the server has exited, or has lost its backup.
     pub fn check(&mut self) -> Result<()> {
         match &mut self.instance {
-            Instance::Linux { process, .. } => {
-                ensure!(process.is_running(), "the server has exited");
+            Instance::Containers(containers) => {
+                ensure!(containers.iter_mut().all(Container::is_running), "the server has exited");
                 Ok(())
             }
             Instance::Pollux { workload, .. } => workload.check(),
         }
     }
 
-    /// Waits until the backup, if there is one, has replayed what the server has done so far.
+    /// Waits until the backup, if it is in lockstep, has replayed what the server has done so far.
     pub fn wait_for_replay(&self, timeout: Duration) -> Result<()> {
-        let Instance::Pollux { workload, .. } = &self.instance else { return Ok(()) };
-        workload.wait_for_replay(timeout)
+        match &self.instance {
+            Instance::Pollux { workload, .. } if self.is_lockstep => workload.wait_for_replay(timeout),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a current status of the primary, if it should have a backup.
@@ -235,33 +336,41 @@ impl Server {
         Ok([self.primary_group.cpu_us()?, self.backup_group.cpu_us()?])
     }
 
+    /// Returns the CPU time of the primary's workers so far, in µs, unless the server is no workload.
+    ///
+    /// Workers can exit during a load, and the host's other processes do not. This therefore subtracts the time of
+    /// those from the host's. Source: proc_pid_stat(5).
+    pub fn workers_cpu_us(&self) -> Result<Option<f64>> {
+        if !self.system.is_pollux() {
+            return Ok(None);
+        }
+        let mut total_us = self.primary_group.cpu_us()?;
+        for pid in self.primary_group.processes()? {
+            let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+            let stat = read("stat");
+            let command = read("cmdline");
+            // A worker that is exiting has no arguments.
+            if command.is_empty() || command.contains(WORKER_ARGUMENT) {
+                continue;
+            }
+            // `utime` and `stime` are the fields 14 and 15, and the name is the field 2.
+            let (_, fields) = stat.rsplit_once(')').context("cannot parse a process's stat")?;
+            for ticks in fields.split_whitespace().skip(11).take(2) {
+                total_us -= ticks.parse::<f64>()? * 1e6 / rustix::param::clock_ticks_per_second() as f64;
+            }
+        }
+        Ok(Some(total_us))
+    }
+
     /// Returns the last lines of the server's logs.
     pub fn logs(&self) -> String {
         match &self.instance {
-            Instance::Linux { .. } => output_of(Command::new("tail").arg(self.directory.path().join("log")))
-                .unwrap_or_else(|error| error.to_string()),
+            Instance::Containers(containers) => containers.iter().map(Container::log_tail).collect(),
             Instance::Pollux { workload, .. } => workload.log_tails(),
         }
     }
 }
 
-/// Unpacks `archive`, and returns the command that runs `program` in it.
-fn chroot_command(
-    row: &Row,
-    archive: &Path,
-    directory: &Path,
-    prefix: &[String],
-    program: &[String],
-) -> Result<Command> {
-    let root = directory.join("root");
-    fs::create_dir(&root)?;
-    output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&root))?;
-    let mut command = contained_command(prefix);
-    if row.is_on_one_core {
-        command.args(["taskset", "-c", "0"]);
-    }
-    command.args(["sh", "-ec", CHROOT_SCRIPT]).arg(root).args(program);
-    let log = File::create(directory.join("log"))?;
-    command.stdout(log.try_clone()?).stderr(log);
-    Ok(command)
+fn is_worker(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains(WORKER_ARGUMENT))
 }
