@@ -53,7 +53,7 @@ enum Command {
     Builds(builds::BuildsArgs),
     /// Compare native workloads with a Linux container, gVisor and a PostgreSQL standby; needs root (native.json)
     Native(comparison::ComparisonArgs),
-    /// Compare builds on protected native workloads, with confidence intervals; needs root (compare.json)
+    /// Compare builds on native workloads, with confidence intervals; needs root (compare.json)
     Compare(comparison::CompareArgs),
     /// Count the syscalls, context switches, page faults, allocations and log bytes of a protected request; needs root (request-counts.json)
     Counts(comparison::CountsArgs),

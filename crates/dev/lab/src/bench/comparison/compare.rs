@@ -1,20 +1,21 @@
-//! `bench compare`: the speed and the costs of a protected request on several builds, relative to the first.
+//! `bench compare`: the speed and the costs of a request on several builds, relative to the first.
 
-use super::alternation::{measure_round, row_names};
 use super::environment::{CpuLayout, Environment};
+use super::interleave::{Quantities, Samples, Servers};
 use super::ratio::Ratio;
-use super::rows::{self, Row};
+use super::rows::{self, ROWS, Row};
 use super::system::System;
 use super::{median, number, write_json};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 use pollux_demo::guest_files::DebianSource;
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 /// The table omits a figure that is below this on every build.
-const MIN_SHOWN: f64 = 0.05;
+const MIN_SHOWN: f64 = 0.01;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareArgs {
@@ -22,12 +23,19 @@ pub struct CompareArgs {
     #[arg(required = true, num_args = 2..)]
     builds: Vec<PathBuf>,
     /// Rows to measure
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = row_names(), default_value = "redis-50")]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', default_value = "redis-50")]
+    #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().filter(|row| row.can_interleave()).map(|row| row.name)))]
     only: Vec<String>,
-    /// Number of starts of each build's cluster; four times as many halve the confidence intervals
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(2..=1000))]
+    /// Systems of Pollux to measure
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', default_value = "protected")]
+    systems: Vec<System>,
+    /// Number of samples of each build; four times as many halve the confidence intervals
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(2..=1000))]
     rounds: u32,
-    /// How long each build has the load in each round, after a warm-up
+    /// Count syscalls, context switches, page faults, allocations and log bytes instead of times; needs a backup
+    #[arg(long)]
+    counts: bool,
+    /// How long each sample lasts
     #[arg(long, default_value = "1s")]
     duration: pollux_api::Interval,
     /// The CPUs of the server's host
@@ -37,51 +45,46 @@ pub struct CompareArgs {
     debian: DebianSource,
 }
 
-/// For each figure and each build, the value in each round.
-type Samples = BTreeMap<String, Vec<Vec<f64>>>;
-
-/// Prints a table for each row, and writes `compare.json`. A difference is no failure.
+/// Prints a table for each row and system, and writes `compare.json`. Returns false if a measurement failed; a
+/// difference is no failure.
 pub fn compare(args: &CompareArgs, out: &Path) -> Result<bool> {
-    let mut builds = Vec::new();
-    for build in &args.builds {
-        builds.push(build.canonicalize().with_context(|| format!("cannot find the build {}", build.display()))?);
-    }
     let rows = rows::select(&args.only);
     let environment = Environment::prepare(&rows, &args.debian)?;
-    let mut data = json!({ "builds": args.builds, "host": environment.host });
+    let mut data = json!({ "builds": args.builds, "host": environment.host, "layout": args.layout });
+    let mut succeeded = true;
     for row in rows {
-        let samples = measure_row(row, &builds, args, &environment)?;
-        print_table(row, &args.builds, &samples);
-        for (figure, values) in samples {
-            let ratios = Vec::from_iter(values[1..].iter().map(|other| Ratio::of(other, &values[0])));
-            data["rows"][row.name][figure] = json!({ "samples": values, "ratios": ratios });
-        }
-        write_json(&out.join("compare.json"), &data)?;
-    }
-    Ok(true)
-}
-
-fn measure_row(row: &Row, builds: &[PathBuf], args: &CompareArgs, environment: &Environment) -> Result<Samples> {
-    let mut samples = Samples::new();
-    for round in 0..args.rounds as usize {
-        crate::bench::log(&format!("{}: round {} of {}", row.name, round + 1, args.rounds));
-        // Each build is the first equally often.
-        let first = round % builds.len();
-        let mut ordered = builds.to_vec();
-        ordered.rotate_left(first);
-        let mut results = measure_round(row, System::Protected, args.layout, &ordered, args.duration.0, environment)?;
-        results.rotate_right(first);
-        for (build, figures) in results.into_iter().enumerate() {
-            for (figure, value) in figures {
-                samples.entry(figure).or_insert_with(|| vec![Vec::new(); builds.len()])[build].push(value);
+        for &system in args.systems.iter().filter(|system| system.applies_to(row)) {
+            let system_name = format!("{system:?}").to_lowercase();
+            let title = format!("{}, {system_name}", row.name);
+            let samples = match measure(row, system, args, &environment) {
+                Ok(samples) => samples,
+                Err(error) => {
+                    crate::bench::log(&format!("{title}: FAILED: {error:#}"));
+                    succeeded = false;
+                    continue;
+                }
+            };
+            print_table(&title, &args.builds, &samples);
+            for (figure, values) in samples {
+                let ratios = Vec::from_iter(values[1..].iter().map(|other| Ratio::of(other, &values[0])));
+                data["rows"][row.name][&system_name][figure] = json!({ "samples": values, "ratios": ratios });
             }
+            write_json(&out.join("compare.json"), &data)?;
         }
     }
-    Ok(samples)
+    Ok(succeeded)
 }
 
-fn print_table(row: &Row, builds: &[PathBuf], samples: &Samples) {
-    print!("\n| {}: median for each request | {} |", row.name, builds[0].display());
+fn measure(row: &Row, system: System, args: &CompareArgs, environment: &Environment) -> Result<Samples> {
+    let start = Instant::now();
+    let mut servers = Servers::start(row, system, args.layout, &args.builds, environment)?;
+    crate::bench::log(&format!("{}, {system:?}: started in {:.1?}", row.name, start.elapsed()));
+    let quantities = if args.counts { Quantities::Counts } else { Quantities::Times };
+    servers.measure(row, quantities, args.rounds, args.duration.0)
+}
+
+fn print_table(title: &str, builds: &[PathBuf], samples: &Samples) {
+    print!("\n| {title}: medians; costs are for each request | {} |", builds[0].display());
     for build in &builds[1..] {
         print!(" {} | Ratio (99% confidence) |", build.display());
     }

@@ -21,8 +21,6 @@ use std::path::Path;
 /// Values by their names, such as `syscalls: primary gateway`. The name without a colon is that of the sum.
 pub type Figures = BTreeMap<String, f64>;
 
-/// The name of the CPU time.
-pub const CPU_TIME: &str = "CPU µs";
 /// The name of the workers' calls of lseek(2). They count as syscalls too.
 pub const SEEKS: &str = "seeks";
 const WORKERS: &str = "workers";
@@ -57,16 +55,14 @@ struct Probe {
 }
 
 /// A measurement in progress.
-pub struct Counters<'a> {
-    server: &'a Server,
+pub struct Counters {
     probes: Vec<Probe>,
     status: ReplicaStatus,
-    cpu_us: [f64; 2],
 }
 
-impl<'a> Counters<'a> {
+impl Counters {
     /// Starts counting. Fails if the kernel has no tracepoint for syscalls.
-    pub fn start(server: &'a Server, scratch: &Path) -> Result<Self> {
+    pub fn start(server: &Server, scratch: &Path) -> Result<Self> {
         let syscalls = find_tracepoint("raw_syscalls/sys_enter", scratch)?;
         let seeks = find_tracepoint("syscalls/sys_enter_lseek", scratch)?;
         let status = replayed_status(server)?;
@@ -91,21 +87,21 @@ impl<'a> Counters<'a> {
                 }
             }
         }
-        Ok(Self { server, probes, status, cpu_us: server.cpu_us()? })
+        Ok(Self { probes, status })
     }
 
-    /// Returns what has happened since the start, once the backup has replayed it.
-    pub fn finish(mut self) -> Result<Figures> {
-        let status = replayed_status(self.server)?;
+    /// Returns what has happened for each of `requests` since the start, once the backup has replayed it.
+    pub fn finish(mut self, server: &Server, requests: f64) -> Result<Figures> {
+        let status = replayed_status(server)?;
         ensure!(status.generation == self.status.generation, "the workload has lost a backup during the load");
         let mut figures = Figures::new();
         figures.insert("log bytes".into(), status.log.sent_bytes.saturating_sub(self.status.log.sent_bytes) as f64);
-        let cpu_us = self.server.cpu_us()?;
-        add(&mut figures, CPU_TIME, "primary", cpu_us[0] - self.cpu_us[0]);
-        add(&mut figures, CPU_TIME, "backup", cpu_us[1] - self.cpu_us[1]);
         for probe in &mut self.probes {
             let count = probe.source.read()?.saturating_sub(probe.initial);
             add(&mut figures, probe.quantity, &probe.process, count as f64);
+        }
+        for value in figures.values_mut() {
+            *value /= requests;
         }
         Ok(figures)
     }
@@ -119,9 +115,7 @@ fn add(figures: &mut Figures, quantity: &str, part: &str, value: f64) {
 /// Returns the primary's status when the backup has nothing left to replay.
 fn replayed_status(server: &Server) -> Result<ReplicaStatus> {
     let status = server.protected_status()?.context("the workload has no backup")?;
-    if status.checkpoints.count == 0 {
-        server.wait_for_replay(TIMEOUT)?;
-    }
+    server.wait_for_replay(TIMEOUT)?;
     Ok(status)
 }
 

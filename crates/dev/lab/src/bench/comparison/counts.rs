@@ -3,9 +3,9 @@
 //! With one client, no two requests share a batch. Timers and preemptions only add to a count, so the least of several
 //! rounds is the result.
 
-use super::alternation::{RATE, measure_round};
-use super::counters::{CPU_TIME, Figures, SEEKS};
+use super::counters::{Figures, SEEKS};
 use super::environment::{CpuLayout, Environment};
+use super::interleave::{Quantities, Servers};
 use super::system::System;
 use super::{rows, write_json};
 use anyhow::{Context, Result};
@@ -47,12 +47,12 @@ pub fn count(args: &CountsArgs, out: &Path) -> Result<bool> {
         if round >= MIN_ROUNDS && regressions(&counts, &recorded).is_empty() {
             break;
         }
-        let figures =
-            measure_round(rows[0], System::Published, CpuLayout::OneCore, &builds, DURATION, &environment)?.remove(0);
+        let mut servers = Servers::start(rows[0], System::Published, CpuLayout::OneCore, &builds, &environment)?;
+        let samples = servers.measure(rows[0], Quantities::Counts, 1, DURATION)?;
+        let figures = Figures::from_iter(samples.into_iter().map(|(name, values)| (name, values[0][0])));
         for (name, value) in without_seeks(&figures) {
             // A daemon has no part in a request.
-            let depends_on_time = name == RATE || name.starts_with(CPU_TIME) || name.ends_with("daemon");
-            if !depends_on_time {
+            if !name.ends_with("daemon") {
                 let least = counts.entry(name).or_insert(f64::INFINITY);
                 *least = least.min((value * 10.0).round() / 10.0);
             }

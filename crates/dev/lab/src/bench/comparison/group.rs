@@ -38,11 +38,6 @@ impl Group {
         text.lines().map(str::parse).collect::<Result<_, _>>().context("cannot parse cgroup.procs")
     }
 
-    /// Stops the group's processes, including those that enter it later, or lets them continue.
-    pub fn set_frozen(&self, is_frozen: bool) -> Result<()> {
-        fs::write(self.0.join("cgroup.freeze"), if is_frozen { "1" } else { "0" }).context("cannot write cgroup.freeze")
-    }
-
     fn remove(&self) -> Result<()> {
         fs::write(self.0.join("cgroup.kill"), "1")?;
         wait_until(GROUP_EXIT_TIMEOUT, || Ok(fs::remove_dir(&self.0).ok()))

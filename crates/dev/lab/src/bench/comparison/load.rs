@@ -29,6 +29,8 @@ const LOCK_SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Sample {
     /// Requests per second, or the figure that the row's [`Load`] names.
     pub value: f64,
+    /// The number of requests. For an idle server, of seconds.
+    pub requests: f64,
     /// The CPU time of the primary and of the backup for each request, in µs. For an idle server, in each second.
     pub cpu_us: [f64; 2],
     /// The part of the primary's CPU time that its workers have used. Only a workload has this.
@@ -81,14 +83,14 @@ impl Measurement {
 }
 
 /// A client script that has succeeded.
-pub struct ScriptOutput {
-    pub seconds: f64,
-    pub stdout: String,
+struct ScriptOutput {
+    seconds: f64,
+    stdout: String,
 }
 
 impl ScriptOutput {
     /// Returns the value of the line `NAME VALUE`.
-    pub fn figure(&self, name: &str) -> Option<f64> {
+    fn figure(&self, name: &str) -> Option<f64> {
         self.stdout.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
@@ -115,7 +117,7 @@ fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
 
 impl Clients<'_> {
     /// Returns the command that runs a client script with `count` as `$N`.
-    pub fn arguments(&self, script: &str, count: u64) -> [String; 5] {
+    fn arguments(&self, script: &str, count: u64) -> [String; 5] {
         let address = self.server.address();
         let script = format!("HOST={} PORT={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", address.ip(), address.port());
         ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
@@ -323,6 +325,7 @@ impl Clients<'_> {
         Ok(count)
     }
 
+    /// Prepares the server, warms it up, and takes one sample.
     pub fn measure(&mut self, row: &Row) -> Result<Sample> {
         self.prepare(row)?;
         let mut background = None;
@@ -332,6 +335,16 @@ impl Clients<'_> {
             background = Some(Process::spawn(&mut command)?);
         }
         let count = self.warm_up(row)?;
+        let mut sample = self.sample(row, count)?;
+        ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
+        if row.cpus > 1 && sample.checkpoints.is_none() && row.is_speed() {
+            sample.lock_us = self.measure_lock(row, count)?;
+        }
+        Ok(sample)
+    }
+
+    /// Applies the load once. `count` is the result of [`Self::warm_up`].
+    pub fn sample(&mut self, row: &Row, count: u64) -> Result<Sample> {
         let status_before = if row.cpus > 1 { self.server.protected_status()? } else { None };
         let start = Instant::now();
         let before = self.server.cpu_us()?;
@@ -346,17 +359,15 @@ impl Clients<'_> {
             ensure!(after.generation == before.generation, "the workload has lost a backup during the load");
             checkpoints = Some(CheckpointCost::between(&before, &after, time));
         }
-        ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
         let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);
-        let has_lock = row.cpus > 1 && checkpoints.is_none() && row.is_speed();
-        let lock_us = if has_lock { self.measure_lock(row, count)? } else { None };
         Ok(Sample {
             value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },
+            requests,
             cpu_us,
             workers_cpu_us: workers_before.zip(workers_after).map(|(before, after)| (after - before) / requests),
             p99_ms,
             checkpoints,
-            lock_us,
+            lock_us: None,
         })
     }
 }

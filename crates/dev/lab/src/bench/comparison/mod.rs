@@ -3,7 +3,6 @@
 //!
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
-mod alternation;
 mod chart;
 mod compare;
 mod container;
@@ -11,6 +10,7 @@ mod counters;
 mod counts;
 mod environment;
 mod group;
+mod interleave;
 mod load;
 mod model;
 mod ratio;
@@ -255,6 +255,7 @@ mod tests {
                 .iter()
                 .map(|&value| Sample {
                     value,
+                    requests: value,
                     cpu_us: [12.0, 3.0],
                     workers_cpu_us: Some(5.0),
                     p99_ms: Some(2.0),

@@ -1,7 +1,7 @@
 //! The ratio of two builds' figures, with a confidence interval: Student's t-interval for the logarithms of paired ratios.
 //!
-//! A sample is a whole round with new processes, because the layout of their memory changes the speed as well. Source:
-//! Kalibera and Jones, "Rigorous Benchmarking in Reasonable Time", ISMM 2013.
+//! The interval covers the variation between the samples of one start. It does not cover that between starts, as from
+//! the layout of memory. Source: Kalibera and Jones, "Rigorous Benchmarking in Reasonable Time", ISMM 2013.
 
 /// Degrees of freedom, and the 99.5% quantile of Student's t-distribution. Source: the NIST/SEMATECH e-Handbook of
 /// Statistical Methods, 1.3.6.7.2.

@@ -331,11 +331,9 @@ impl Row {
         matches!(self.load, Script(_) | Fixed(..) | Timed(..) | Clients(..))
     }
 
-    /// Returns the client script, if the server works only while that client runs.
-    pub fn request_script(&self) -> Option<&'static str> {
-        let (Script(script) | Timed(script, _)) = self.load else { return None };
-        let is_single_request = script.starts_with("job ") || script == PARALLEL_QUERIES;
-        if is_single_request || !self.background.is_empty() { None } else { Some(script) }
+    /// Returns whether the server works only during a sample, so that other servers can have theirs in between.
+    pub fn can_interleave(&self) -> bool {
+        self.background.is_empty() && !matches!(self.load, Ticks | Start | Join | Memory(_))
     }
 
     /// Returns whether this row is measured on the server of `previous`, whose load is a part of its warm-up.
