@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// The time limit of a server's start, and of each client.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// What a timed load may take beyond its duration. With `remus`, each connection waits for several checkpoints.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The granularity of `$N`, which the number of clients and the pipeline depth must divide.
 const COUNT_STEP: u64 = 16;
 /// How long the load runs before the memory is measured.
@@ -129,7 +131,7 @@ impl Clients<'_> {
 
     fn run_for(&mut self, script: &str, seconds: u64) -> Result<ScriptOutput> {
         self.loaded_s += seconds;
-        self.run_within(script, seconds, TIMEOUT + Duration::from_secs(seconds))
+        self.run_within(script, seconds, CONNECT_TIMEOUT + Duration::from_secs(seconds))
     }
 
     fn run_within(&self, script: &str, count: u64, timeout: Duration) -> Result<ScriptOutput> {

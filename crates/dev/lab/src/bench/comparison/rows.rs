@@ -243,16 +243,21 @@ pub const SERVER_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin HOME=/tmp L
 as() { user=$1; shift; setpriv --reuid $user --regid $user --clear-groups "$@"; }"#;
 
 /// Shell functions for client scripts, which bash runs.
+///
+/// The timer of pgbench includes the time in which its clients connect, which can exceed a sample's. The function
+/// therefore sends the timer's signal itself, `$N` seconds after the first transactions have appeared in the log.
 pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C PAGE=page; set -o pipefail
 job() { exec 3<>/dev/tcp/$HOST/$PORT; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
 get() { redis-benchmark -h $HOST -p $PORT -q -t get -n $N "$@"; }
 set_get() { redis-benchmark -h $HOST -p $PORT --csv -t set,get -n $((N / 2)) "$@" |
     awk -F '"' 'NR > 1 && $14 * 1000 > worst { worst = $14 * 1000 } END { print "p99_us", worst }'; }
 pgbench() { log=/tmp/pgbench.$$
-    /usr/lib/postgresql/*/bin/pgbench -h $HOST -p $PORT -U postgres -n -c 4 -T $N -l --log-prefix $log "$@" postgres |
-        awk '/actually processed/ { print "requests", $6 } /^tps/ { print "rate", $3 }'
+    /usr/lib/postgresql/*/bin/pgbench -h $HOST -p $PORT -U postgres -n -c 4 -T 3600 -l --log-prefix $log "$@" postgres \
+        > $log-report &
+    until [ -s $log.$! ]; do kill -0 $!; sleep 0.05; done; sleep $N; kill -ALRM $!; wait $!
+    awk '/actually processed/ { print "requests", $6 } /^tps/ { print "rate", $3 }' $log-report
     cut -d ' ' -f 3 $log.* | sort -n | awk '{ us[NR] = $1 }
-        END { print "p50_us", us[int(NR / 2) + 1]; print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.*; }
+        END { print "p50_us", us[int(NR / 2) + 1]; print "p99_us", us[int(NR * 0.99) + 1] }'; rm $log.* $log-report; }
 json() { wrk -t 1 -c 16 -d $N --timeout 20 --latency http://$HOST:$PORT/$PAGE |
     awk '/Non-2xx|Socket errors/ { print > "/dev/stderr"; exit 1 } /requests in/ { print "requests", $1 }
         /^Requests/ { print "rate", $2 } $1 == "99%" { print "p99_us", $2 * ($2 ~ /us/ ? 1 : $2 ~ /ms/ ? 1e3 : 1e6) }'; }
