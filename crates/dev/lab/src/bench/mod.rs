@@ -55,6 +55,8 @@ enum Command {
     Native(comparison::ComparisonArgs),
     /// Compare builds on native workloads, with confidence intervals; needs root (compare.json)
     Compare(comparison::CompareArgs),
+    /// Plot the throughput of PostgreSQL against the number of clients, on several builds; needs root (sweep.json, sweep.svg)
+    Sweep(comparison::SweepArgs),
     /// Count the syscalls, context switches, page faults, allocations and log bytes of a protected request; needs root (request-counts.json)
     Counts(comparison::CountsArgs),
     /// Compare the volume of an unprotected and of a protected workload with the host's file system (volume.json)
@@ -139,6 +141,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Builds(args) => builds::run(args, out),
         Command::Native(args) => comparison::run(args, out),
         Command::Compare(args) => comparison::compare(args, out),
+        Command::Sweep(args) => comparison::sweep(args, out),
         Command::Counts(args) => comparison::count(args, out),
         Command::Volume(args) => volume::run(args, out),
         Command::Scaling(args) => scaling::run(args, out),

@@ -17,10 +17,12 @@ mod ratio;
 mod roots;
 mod rows;
 mod server;
+mod sweep;
 mod system;
 
 pub use compare::{CompareArgs, compare};
 pub use counts::{CountsArgs, count};
+pub use sweep::{SweepArgs, sweep};
 
 use super::results::median;
 use anyhow::{Context, Result, ensure};
