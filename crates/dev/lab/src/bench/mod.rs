@@ -53,6 +53,8 @@ enum Command {
     Builds(builds::BuildsArgs),
     /// Compare native workloads with a Linux container, gVisor and a PostgreSQL standby; needs root (native.json)
     Native(comparison::ComparisonArgs),
+    /// Measure the servers that the README and the book show, in both layouts; needs root (release.json, spare-core.json)
+    Book(comparison::BookArgs),
     /// Compare builds on native workloads, with confidence intervals; needs root (compare.json)
     Compare(comparison::CompareArgs),
     /// Plot the throughput of PostgreSQL against the number of clients, on several builds; needs root (sweep.json, sweep.svg)
@@ -140,6 +142,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Vm(args) => run_vm(args, out),
         Command::Builds(args) => builds::run(args, out),
         Command::Native(args) => comparison::run(args, out),
+        Command::Book(args) => comparison::measure_book(args, out),
         Command::Compare(args) => comparison::compare(args, out),
         Command::Sweep(args) => comparison::sweep(args, out),
         Command::Counts(args) => comparison::count(args, out),

@@ -3,6 +3,7 @@
 //!
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
+mod book;
 mod chart;
 mod compare;
 mod container;
@@ -20,6 +21,7 @@ mod server;
 mod sweep;
 mod system;
 
+pub use book::{BookArgs, measure_book};
 pub use compare::{CompareArgs, compare};
 pub use counts::{CountsArgs, count};
 pub use sweep::{SweepArgs, sweep};
@@ -91,6 +93,10 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
         selected.retain(|row| row.fits(args.layout));
     }
     let environment = Environment::prepare(&selected, &args.debian)?;
+    measure_rows(&selected, args, &environment, &out.join("native.json"))
+}
+
+fn measure_rows(selected: &[&Row], args: &ComparisonArgs, environment: &Environment, path: &Path) -> Result<bool> {
     let load_before = super::load_average();
     let mut results = Vec::new();
     let mut succeeded = true;
@@ -99,7 +105,7 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
         let turns = args.systems.repeat(args.rounds as usize);
         for system in turns.into_iter().filter(|system| system.applies_to(rows[0])) {
             let start = std::time::Instant::now();
-            let samples = measure(rows, system, args, &environment).unwrap_or_else(|error| {
+            let samples = measure(rows, system, args, environment).unwrap_or_else(|error| {
                 succeeded = false;
                 super::log(&format!("{}, {system:?}: FAILED: {error:#}", rows[0].name));
                 Vec::new()
@@ -126,8 +132,8 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
         "samples": results.iter().map(|(row, cells)| (row.name, cells)).collect::<BTreeMap<_, _>>(),
         "table": table,
     });
-    write_json(&out.join("native.json"), &data)?;
-    chart::draw(&results, &out.join("native.svg"))?;
+    write_json(path, &data)?;
+    chart::draw(&results, &path.with_extension("svg"))?;
     Ok(succeeded)
 }
 
