@@ -5,12 +5,13 @@
 //! switches for them. A mutant must compile, and the checker must then exit with its status for a violation.
 //! Without a mutant, the checker must pass.
 //!
-//! `table`, `backups`, `start`, `disks`, `takeover`, `strategies`, `remus` and `cluster` list the mutants. The checkers are
+//! `table`, `backups`, `start`, `disks`, `takeover`, `pipeline`, `strategies`, `remus` and `cluster` list the mutants. The checkers are
 //! mostly in `crates/dev/sim`.
 
 mod backups;
 mod cluster;
 mod disks;
+mod pipeline;
 mod remus;
 mod start;
 mod strategies;
@@ -58,7 +59,7 @@ struct Progress {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 14] = [
+const GROUPS: [Group; 15] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
     (&backups::MUTANTS, &[CHECKERS[0]]),
@@ -67,6 +68,7 @@ const GROUPS: [Group; 14] = [
     (&disks::MUTANTS, &disks::CHECKERS),
     (&takeover::MUTANTS, &[table::SIM]),
     (&takeover::TESTED_MUTANTS, &strategies::CHECKERS),
+    (&pipeline::MUTANTS, &[table::SIM]),
     (&strategies::MUTANTS, &strategies::CHECKERS),
     (&remus::MUTANTS, &[remus::MODEL, remus::SIM]),
     (&remus::JOIN_MUTANTS, &[remus::MODEL, remus::JOIN_SIM]),

@@ -1,6 +1,6 @@
 //! Forwards the machine traits through `Box`, so that a host can hold any machine as a `Box<dyn CowSnapshot>`.
 
-use crate::{CowSnapshot, Inspect, Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
+use crate::{CowSnapshot, Inspect, Machine, Pipeline, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
@@ -53,6 +53,12 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
     }
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
         (**self).preemption_mut()
+    }
+    fn pipeline(&self) -> Option<&dyn Pipeline> {
+        (**self).pipeline()
+    }
+    fn pipeline_mut(&mut self) -> Option<&mut dyn Pipeline> {
+        (**self).pipeline_mut()
     }
 }
 

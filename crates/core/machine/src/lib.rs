@@ -18,13 +18,15 @@ mod difference;
 mod machine;
 mod memory;
 mod pages;
+mod pipeline;
 mod replay;
 mod restore;
 
 pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
-pub use machine::{GeneratedInput, Machine, Preempt, StopReason};
+pub use machine::{Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
 pub use pages::{LINE_BYTES, PageChange, PageEncoder, encode_page};
+pub use pipeline::{AppliedInput, Pipeline};
 pub use replay::{LogReaders, Replayable, ScheduleInputs, TrackChanges};
 pub use restore::{DiskLayout, MachineLayout, Restore, RestoreBuilder};

@@ -6,6 +6,7 @@
 //! Invariant: `run(a); run(b)` produces the same state as `run(b)`, unless the machine is free-running. The guest
 //! cannot observe where a run stops.
 
+use crate::Pipeline;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Icount, Input, Output, SlotId, VirtTime};
 
@@ -78,40 +79,32 @@ pub trait Machine {
     fn preemption(&self) -> Option<&dyn Preempt>;
     /// Mutable variant of [`Machine::preemption`], for [`Preempt::interrupt`].
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt>;
-}
-
-/// An input that a machine has generated during a run, and has already taken into account.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct GeneratedInput {
-    /// Where the run has started, and where a replica must apply the input.
-    pub icount: Icount,
-    pub input: Input,
+    /// Returns `Some` if a run can continue after [`Machine::run`] has returned.
+    fn pipeline(&self) -> Option<&dyn Pipeline> {
+        None
+    }
+    /// Mutable variant of [`Machine::pipeline`].
+    fn pipeline_mut(&mut self) -> Option<&mut dyn Pipeline> {
+        None
+    }
 }
 
 /// A machine whose steps can take unbounded time.
 pub trait Preempt {
-    /// Returns whether the last run returned in the middle of a long step. No input may be applied until a
-    /// later run completes the step. Implies [`Machine::is_mid_step`].
-    fn is_in_long_step(&self) -> bool;
-
     /// Returns whether [`Machine::run`] would return [`StopReason::Idle`] at once.
     fn is_idle(&self) -> bool {
         false
     }
 
-    /// Ends that run soon, because an input waits.
+    /// Ends the run in progress soon, because an input waits.
     fn request_stop(&mut self);
 
     /// Lets the guest's clock follow the host's during the next [`Machine::run`], given that it should show `time` now.
-    /// The caller must then log the results of [`Preempt::take_generated_input`].
+    /// The caller must then log the results of [`Pipeline::take_applied_input`].
     fn follow_host_clock(&mut self, time: VirtTime);
 
     /// Makes the next [`Machine::run`] of a free-running machine return after about `timeout`, if nothing happens before.
     fn limit_wait(&mut self, _timeout: core::time::Duration) {}
-
-    /// Takes the oldest generated input. It must precede all records with a later icount in the log, and must not be applied
-    /// to this machine. [`Machine::is_mid_step`] holds while there is one.
-    fn take_generated_input(&mut self) -> Option<GeneratedInput>;
 
     /// Returns whether a thread other than the running one is between two steps. A state digest leaves such a thread
     /// out, but a snapshot must wait until [`Preempt::interrupt`] with `force` has preempted it.

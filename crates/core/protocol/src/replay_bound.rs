@@ -206,6 +206,12 @@ impl ReplayBacklog {
         self.disk_time() <= budget || self.performed >= REQUESTS_PER_COMPLETION
     }
 
+    /// Returns whether `count` more completions are all within the budget.
+    pub(crate) fn has_budget_for(&self, count: usize, budget: Duration) -> bool {
+        let added = self.request_time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        self.disk_time().saturating_add(added) <= budget
+    }
+
     /// Updates the verdict. `excess` is the rest of the replay, without what the strategy itself leaves to a takeover.
     pub(crate) fn observe(&mut self, now: HostTime, excess: Duration, is_over_budget: bool, bound: Duration) {
         if !self.completions.is_empty() {

@@ -88,7 +88,9 @@ impl<M: Replayable> PrimaryLoop<M> {
             return false;
         }
         if self.machine.is_mid_step() {
-            self.wants_step_boundary = true;
+            // Such a digest waits for the next checkpoint, which closes the pipeline itself.
+            let can_wait = self.protocol.is_checkpointing() && self.is_pipeline_open();
+            self.wants_step_boundary |= !can_wait;
             return false;
         }
         // A backup that receives checkpoints can compare only at a checkpoint, so `begin_checkpoint` takes

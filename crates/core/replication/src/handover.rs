@@ -128,6 +128,10 @@ impl<M: Replayable> PrimaryLoop<M> {
             self.handover.request(HandoverCause::Network);
         }
         let HandoverRequest { cause, method } = self.handover.pending?;
+        // Nothing may be logged after the handover. The last runs may also have ended the workload.
+        if self.close_pipeline(io) {
+            return Some(NextStep::Continue);
+        }
         match self.protocol.status().role {
             Role::Primary => {}
             Role::Unprotected => return self.fail_handover(io, cause),

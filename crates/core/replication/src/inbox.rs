@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, RunMode, Strategy};
 use pollux_types::{
-    ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Frames, Input, RecordBody, RequestId, SlotId,
+    ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Frames, Icount, Input, RecordBody, RequestId, SlotId,
 };
 
 /// Maximum packets waiting for guest receive buffers. Further packets are dropped, as on a NIC.
@@ -128,13 +128,22 @@ impl Inbox {
 
     /// Returns whether the machine can accept any pending input other than a completion.
     fn has_deliverable_input(&self, machine: &impl Replayable) -> bool {
+        self.has_rare_input(machine) || self.packets.iter().any(|queued| machine.can_receive_packet(queued.slot))
+    }
+
+    /// Returns whether the machine can accept a pending input that is neither a completion nor a packet.
+    fn has_rare_input(&self, machine: &impl Replayable) -> bool {
         !self.entropy.is_empty()
             || !self.control_events.is_empty()
             || self.power_button
             || !self.links_up.is_empty()
             || !self.checksum_requests.is_empty()
-            || self.packets.iter().any(|queued| machine.can_receive_packet(queued.slot))
             || self.console_input.iter().any(|(id, bytes)| !bytes.is_empty() && machine.console_capacity(*id) > 0)
+    }
+
+    /// Returns whether something waits that a pipeline cannot take.
+    pub(crate) fn needs_stopped_machine(&self, machine: &impl Replayable) -> bool {
+        self.has_rare_input(machine) || self.wall_clock_step.is_some() || self.strategy.is_some()
     }
 }
 
@@ -251,27 +260,81 @@ impl<M: Replayable> PrimaryLoop<M> {
         }
     }
 
+    /// Passes the pending completions and packets to the open pipeline. Returns `false` if one needs a stopped machine.
+    pub(crate) fn queue_pending_input(&mut self, now: HostTime) -> bool {
+        let has_variable_steps = self.machine.preemption().is_some();
+        if !self.pipeline_has_room(0) {
+            return false;
+        }
+        if let Some(clock) = self.pacer.poll_adjustment(now, self.machine.time(), has_variable_steps) {
+            self.queue_input(clock);
+        }
+        self.queue_completions() && self.queue_packets()
+    }
+
+    fn pipeline_has_room(&self, bytes: usize) -> bool {
+        self.machine.pipeline().is_some_and(|pipeline| pipeline.has_room(bytes))
+    }
+
+    fn queue_input(&mut self, input: Input) {
+        self.machine.pipeline_mut().expect("its pipeline is open").queue(input);
+    }
+
+    fn queue_completions(&mut self) -> bool {
+        while self.has_deliverable_completion() {
+            let next = &self.inbox.completions[0];
+            let count = self.pipeline.map_or(0, |state| state.queued_completions) + 1;
+            let fits = self.pipeline_has_room(next.data.len()) && self.protocol.admits_unlogged_completions(count);
+            if next.status != DiskStatus::Ok || !fits {
+                return false;
+            }
+            let DiskCompletion { slot, request, status, data } =
+                self.inbox.completions.pop_front().expect("it is next");
+            self.pipeline.as_mut().expect("the pipeline is open").queued_completions = count;
+            self.queue_input(Input::DiskDone { slot, request, status, data });
+        }
+        true
+    }
+
+    fn queue_packets(&mut self) -> bool {
+        while let Some(next) = self.inbox.packets.front() {
+            if !self.pipeline_has_room(next.bytes) || !self.machine.can_receive_packet(next.slot) {
+                return false;
+            }
+            let queued = self.inbox.packets.pop_front().expect("it is next");
+            self.inbox.packet_count -= queued.count;
+            self.queue_input(queued.input);
+        }
+        true
+    }
+
     fn deliver_completion(&mut self, io: &mut impl HostIo, completion: DiskCompletion) {
         let DiskCompletion { slot, request, status, data } = completion;
-        // The backup needs nothing from its own disk to replay this (`disk_queue`).
-        let may_run_ahead = self.protocol.strategy().backup_executes() && !io.has_orbit_port();
-        let is_plain_input = may_run_ahead && status == DiskStatus::Ok && data.is_empty();
+        if status != DiskStatus::Ok && self.disks.mode(slot) == DiskMode::Replicated {
+            self.record_disk_failure(slot, request);
+        }
+        self.log_wall_clock(io);
+        let input = self.log_completion(io, self.machine.icount(), Input::DiskDone { slot, request, status, data });
+        self.machine.apply_owned(input);
+    }
+
+    /// Logs the [`Input::DiskDone`] that the machine gets at `icount`, and returns it.
+    pub(crate) fn log_completion(&mut self, io: &mut impl HostIo, icount: Icount, input: Input) -> Input {
+        let &Input::DiskDone { slot, request, status, ref data } = &input else { unreachable!("it is a completion") };
         if self.disks.mode(slot) == DiskMode::Replicated {
             self.protocol.handle_disk_completion();
-        }
-        match self.disks.mode(slot) {
-            DiskMode::Replicated if !is_plain_input => {
-                if status != DiskStatus::Ok {
-                    self.record_disk_failure(slot, request);
-                }
+            // The backup needs nothing from its own disk to replay a plain input (`disk_queue`).
+            let may_run_ahead = self.protocol.strategy().backup_executes() && !io.has_orbit_port();
+            let is_plain_input = may_run_ahead && status == DiskStatus::Ok && data.is_empty();
+            if !is_plain_input {
                 let body = RecordBody::DiskDoneWithoutData { slot, request, status };
-                let record = self.protocol.append_record(self.machine.icount(), body);
-                io.append_to_recording(&record, Some(&data));
-                self.machine.apply_owned(Input::DiskDone { slot, request, status, data });
-            }
-            DiskMode::Replicated | DiskMode::Shared => {
-                self.log_and_apply(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
+                io.append_to_recording(&self.protocol.append_record(icount, body), Some(data));
+                return input;
             }
         }
+        let record = self.protocol.append_record(icount, RecordBody::Input(input));
+        io.append_to_recording(&record, None);
+        let RecordBody::Input(input) = record.body else { unreachable!("a record keeps its body") };
+        input
     }
 }

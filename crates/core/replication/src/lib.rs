@@ -36,6 +36,7 @@ pub mod host_io;
 mod inbox;
 mod joining;
 pub mod pacer;
+mod pipeline;
 pub mod primary_loop;
 mod remus;
 pub mod replay;

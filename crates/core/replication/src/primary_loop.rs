@@ -10,7 +10,8 @@
 //! disk are not outputs, because both replicas perform them.
 //!
 //! This module contains the main loop. See `inbox` for pending input, `digests` for state digests, `shutdown` for the
-//! workload's exit, `handover` for planned handover and `pacer` for virtual time.
+//! workload's exit, `handover` for planned handover, `pacer` for virtual time, and `pipeline` for a machine that runs
+//! beside this loop.
 
 use crate::checkpoints::CheckpointBuilder;
 use crate::digests::DigestSchedule;
@@ -20,6 +21,7 @@ use crate::host_io::{DiskCompletion, Event, HostIo, ReplicaEvent};
 use crate::inbox::Inbox;
 use crate::joining::is_between_steps;
 use crate::pacer::{Pacer, Pacing};
+use crate::pipeline::PipelineState;
 use crate::shutdown::ShutdownState;
 use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeSet;
@@ -44,7 +46,7 @@ const MIN_SLICE_STEPS: u64 = 1_000;
 /// the throttling pause.
 const MAX_COUNTED_SLICE: Duration = Duration::from_millis(2);
 /// The same for a native workload, in which one syscall, such as `execve`, can take that long.
-const MAX_COUNTED_NATIVE_SLICE: Duration = Duration::from_millis(20);
+pub(crate) const MAX_COUNTED_NATIVE_SLICE: Duration = Duration::from_millis(20);
 /// A slower reading of the host's wall clock is discarded, because the delay would look like a step of that clock.
 const MAX_CLOCK_READ_TIME: Duration = Duration::from_millis(100);
 
@@ -60,7 +62,9 @@ struct IdleWait {
 pub struct PrimaryLoop<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Primary,
-    pacer: Pacer,
+    pub(crate) pacer: Pacer,
+    /// `Some` from the opening of a pipeline until the loop has collected its last run.
+    pub(crate) pipeline: Option<PipelineState>,
     pub(crate) disks: DiskModes,
     pub(crate) config: ReplicaConfig,
     pub(crate) inbox: Inbox,
@@ -77,11 +81,11 @@ pub struct PrimaryLoop<M> {
     /// `Some` while the machine waits for an interrupt.
     idle_wait: Option<IdleWait>,
     /// Whether the machine has run in this iteration.
-    has_run: bool,
+    pub(crate) has_run: bool,
     /// Whether an operator has paused the guest.
     pub(crate) is_paused: bool,
     /// See [`Event::AwaitBackup`].
-    awaits_backup: bool,
+    pub(crate) awaits_backup: bool,
     /// Whether the next loss of the backup was requested, and so is not a failure.
     is_releasing_backup: bool,
     /// Icount at which the last idle wait ended.
@@ -119,6 +123,7 @@ impl<M: Replayable> PrimaryLoop<M> {
             reboot_count: machine.reboot_count(),
             disks: DiskModes::new(config.disk_modes.clone()),
             pacer,
+            pipeline: None,
             protocol,
             machine,
             digests: DigestSchedule::new(config.digest_interval, now),
@@ -159,8 +164,13 @@ impl<M: Replayable> PrimaryLoop<M> {
     /// Runs one iteration: handles events, delivers input, runs a time slice, then sends the log and releases outputs.
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
         // The caller may have ended a run since the last iteration.
-        self.log_generated_inputs(io);
+        if self.pipeline.is_some() {
+            self.collect_runs(io);
+        } else {
+            self.log_applied_inputs(io);
+        }
         let next = match self.handle_events(io) {
+            Ok(now) if self.is_pipeline_open() => self.step_pipeline(io, now),
             Ok(now) => self.step_machine(io, now),
             Err(next) => next,
         };
@@ -168,7 +178,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         if has_run || matches!(next, NextStep::Finished(_)) {
             return next;
         }
-        let has_outputs = self.suspend(io);
+        let has_outputs = self.close_pipeline(io) || self.suspend(io);
         if has_outputs { NextStep::Continue } else { next }
     }
 
@@ -301,7 +311,7 @@ impl<M: Replayable> PrimaryLoop<M> {
     }
 
     /// Sends the log, or leaves it for the end of the [`FLUSH_INTERVAL`].
-    fn flush_log(&mut self, now: HostTime) {
+    pub(crate) fn flush_log(&mut self, now: HostTime) {
         let is_native = self.machine.preemption().is_some();
         self.is_flush_delayed = is_native && now < self.next_flush_at && self.protocol.can_delay_flush();
         if self.is_flush_delayed {
@@ -317,17 +327,13 @@ impl<M: Replayable> PrimaryLoop<M> {
     fn throttle(&mut self, now: HostTime, run_time: Duration, share: u32) -> NextStep {
         self.unthrottled =
             if share < 1000 { (self.unthrottled + run_time).min(MAX_COUNTED_NATIVE_SLICE) } else { Duration::ZERO };
-        if self.unthrottled.is_zero() || self.is_in_long_step() {
+        if self.unthrottled.is_zero() || self.is_machine_running() {
             return NextStep::Continue;
         }
         assert!((1..1000).contains(&share), "a throttled guest has a part of the time");
         self.run_not_before = now.after(self.unthrottled * (1000 - share) / share);
         self.unthrottled = Duration::ZERO;
         self.wait_until(now, [Some(self.run_not_before), None])
-    }
-
-    fn is_in_long_step(&self) -> bool {
-        self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step())
     }
 
     pub(crate) fn machine_needs_step_boundary(&self) -> bool {
@@ -533,22 +539,14 @@ impl<M: Replayable> PrimaryLoop<M> {
     /// would never reach an epoch boundary.
     pub(crate) fn may_deliver(&self) -> bool {
         let at = self.machine.icount();
-        !self.is_in_long_step()
+        !self.is_machine_running()
             && (self.protocol.strategy().can_deliver_at(at)
                 || self.last_wake_icount == Some(at)
                 || is_between_steps(&self.machine))
     }
 
-    /// Logs the inputs that the machine has generated in its last run, at the icount at which that run has started.
-    fn log_generated_inputs(&mut self, io: &mut impl HostIo) {
-        while let Some(generated) = self.machine.preemption_mut().and_then(Preempt::take_generated_input) {
-            let record = self.protocol.append_record(generated.icount, RecordBody::Input(generated.input));
-            io.append_to_recording(&record, None);
-        }
-    }
-
     /// Logs this host's time if the last such record is too old, so that a restore can find an instant.
-    fn log_wall_clock(&mut self, io: &mut impl HostIo) {
+    pub(crate) fn log_wall_clock(&mut self, io: &mut impl HostIo) {
         if self.config.pacing != Pacing::Virtual
             && let Some(ns) = io.wall_clock_ns()
             && ns.wrapping_sub(self.logged_wall_clock_ns) >= WALL_CLOCK_PERIOD_NS
@@ -593,16 +591,15 @@ impl<M: Replayable> PrimaryLoop<M> {
                 return Duration::ZERO;
             }
         }
-        if self.is_in_long_step()
+        if self.is_machine_running()
             && self.has_pending_input()
             && let Some(preemption) = self.machine.preemption_mut()
         {
             preemption.request_stop();
         }
         let from = self.machine.icount();
-        let slice = if self.machine.preemption().is_some() { NATIVE_SLICE } else { SLICE };
-        let steps = self.pacer.steps_in(slice).max(MIN_SLICE_STEPS);
-        let slice_end = from.after(if self.wants_step_boundary { 1 } else { steps });
+        let may_overlap = self.machine.pipeline().is_some() && self.may_overlap(started_at);
+        let slice_end = from.after(if self.wants_step_boundary { 1 } else { self.slice_steps() });
         self.wants_step_boundary = false;
         let slice_end = self.next_digest_icount().map_or(slice_end, |at| at.clamp(from.after(1), slice_end));
         let until = self.protocol.strategy().run_limit(from, slice_end);
@@ -614,19 +611,12 @@ impl<M: Replayable> PrimaryLoop<M> {
             {
                 preemption.follow_host_clock(self.pacer.target_time(io.now()));
             }
-            let stop = self.machine.run(until);
-            self.log_generated_inputs(io);
-            let mut is_urgent = false;
-            while let Some(output) = self.machine.take_output() {
-                is_urgent |= matches!(
-                    output,
-                    Output::Packet { .. } | Output::Frames { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
-                );
-                if let Output::Console { console, bytes } = &output {
-                    is_urgent |= io.on_console_output(*console, bytes);
-                }
-                self.handle_output(io, output);
+            if may_overlap && let Some(pipeline) = self.machine.pipeline_mut() {
+                pipeline.allow_opening();
             }
+            let stop = self.machine.run(until);
+            self.log_applied_inputs(io);
+            let is_urgent = self.take_outputs(io);
             match stop {
                 // A few steps can produce many outputs, so a full gate ends the time slice.
                 StopReason::Output if !is_urgent && self.protocol.run_mode(started_at) != RunMode::Pause => continue,
@@ -637,16 +627,44 @@ impl<M: Replayable> PrimaryLoop<M> {
             }
             break;
         }
-        if let Some(hash) = self.machine.take_output_hash() {
-            self.log_and_apply(io, RecordBody::OutputHash(hash));
-        }
+        self.log_output_hash(io);
         if self.machine.reboot_count() != self.reboot_count {
             self.reboot_count = self.machine.reboot_count();
             io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
         }
-        let spent = io.now().since(started_at);
+        let now = io.now();
+        self.observe_opening(now);
+        let spent = now.since(started_at);
         self.pacer.handle_sample(self.machine.icount().since(from), spent);
         spent
+    }
+
+    /// Returns the steps of about one time slice.
+    pub(crate) fn slice_steps(&self) -> u64 {
+        let slice = if self.machine.preemption().is_some() { NATIVE_SLICE } else { SLICE };
+        self.pacer.steps_in(slice).max(MIN_SLICE_STEPS)
+    }
+
+    /// Handles the machine's outputs. Returns whether a client or the guest waits for one of them.
+    pub(crate) fn take_outputs(&mut self, io: &mut impl HostIo) -> bool {
+        let mut is_urgent = false;
+        while let Some(output) = self.machine.take_output() {
+            is_urgent |= matches!(
+                output,
+                Output::Packet { .. } | Output::Frames { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
+            );
+            if let Output::Console { console, bytes } = &output {
+                is_urgent |= io.on_console_output(*console, bytes);
+            }
+            self.handle_output(io, output);
+        }
+        is_urgent
+    }
+
+    pub(crate) fn log_output_hash(&mut self, io: &mut impl HostIo) {
+        if let Some(hash) = self.machine.take_output_hash() {
+            self.log_and_apply(io, RecordBody::OutputHash(hash));
+        }
     }
 
     /// Preempts a long computation if the machine or `force_step_boundary` requires it, and logs the resulting inputs.

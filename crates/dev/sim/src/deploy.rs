@@ -27,6 +27,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(crate) struct ProcessConfig {
     machine: MachineKind,
+    /// See [`TracedMachine::with_pipeline`].
+    pub(crate) pipeline_seed: Option<u64>,
     booted_guest: BootedGuest,
     replica_config: ReplicaConfig,
     /// Disk contents before the first boot.
@@ -79,7 +81,13 @@ impl ProcessConfig {
             MachineKind::Guest => booted_guest.disk.to_vec(),
         };
         debug_assert!(image.len().is_multiple_of(BLOCK_BYTES));
-        Self { machine: plan.machine, booted_guest: booted_guest.clone(), replica_config: settings, disk_image: image }
+        Self {
+            machine: plan.machine,
+            pipeline_seed: plan.has_pipeline.then_some(plan.seed),
+            booted_guest: booted_guest.clone(),
+            replica_config: settings,
+            disk_image: image,
+        }
     }
 
     /// Returns the protocol settings that both replicas use.
@@ -95,7 +103,8 @@ impl ProcessConfig {
         };
         let trace = Rc::<RefCell<MachineTrace>>::default();
         let noise = self.protocol().strategy.is_speculative().then_some(0);
-        InitialMachine { machine: TracedMachine::new(machine, trace.clone(), noise), trace }
+        let machine = TracedMachine::new(machine, trace.clone(), noise).with_pipeline(self.pipeline_seed);
+        InitialMachine { machine, trace }
     }
 }
 

@@ -51,6 +51,8 @@ const FOREVER_NS: u64 = 100_000 * MS;
 const PAIR_HOSTS: usize = 2;
 /// Every nth seed uses the RISC-V emulator instead of the model machine.
 pub const GUEST_SEED_INTERVAL: u64 = 8;
+/// The share of the seeds whose machines have a pipeline.
+const PIPELINE_PERMILLE: u64 = 400;
 /// Every nth seed has spare hosts. The even ones among them have two backups.
 pub const SPARE_SEED_INTERVAL: u64 = 3;
 
@@ -80,6 +82,8 @@ pub struct Plan {
     pub seed: u64,
     /// The machine under test.
     pub machine: MachineKind,
+    /// Whether it runs beside the loop, as a native workload does.
+    pub has_pipeline: bool,
     /// The initial pair. All other hosts are spares.
     pub(crate) pair: Pair,
     /// Number of backups that the operator maintains, if there are spares.
@@ -159,6 +163,7 @@ impl Plan {
         let mut plan = Self {
             seed,
             machine: machine.unwrap_or(default),
+            has_pipeline: Rng::new(seed, "has pipeline").chance(PIPELINE_PERMILLE),
             pair,
             backups: 1,
             strategy: strategy::for_seed(seed),
@@ -449,10 +454,11 @@ impl fmt::Display for Plan {
             MachineKind::Model => "model machine",
             MachineKind::Guest => "RISC-V emulator",
         };
+        let pipeline = if self.has_pipeline { " with a pipeline" } else { "" };
         let disk = if self.shared_disk { "shared disk" } else { "replicated disk" };
         writeln!(
             f,
-            "seed {}: {} hosts, {} backups, {machine}, {disk}, {} clients, {} blocks, failure timeout {} ms, send \
+            "seed {}: {} hosts, {} backups, {machine}{pipeline}, {disk}, {} clients, {} blocks, failure timeout {} ms, send \
              window {} KiB, digest every {} ms",
             self.seed,
             self.hosts(),

@@ -80,7 +80,8 @@ fn layout_matches_its_reference_file() {
         numbers![WriteKind::Opened, WriteKind::Written, WriteKind::Cleared],
         numbers![file::PRESERVED, file::PRESERVED_FLAGS, file::CHUNK],
         numbers![mailbox::MAX_WORKERS, mailbox::MAX_MESSAGE_BYTES, mailbox::MESSAGE_OFFSET, mailbox::WORKER_STATES],
-        numbers![mailbox::STATE_OFFSET],
+        numbers![mailbox::STATE_OFFSET, mailbox::QUEUES_OFFSET, mailbox::QUEUE_BYTES],
+        numbers![Word::InputsEnd, Word::Close, Word::ReportsEnd, Word::PolledNs],
         numbers![
             Word::Requests,
             Word::Responses,

@@ -56,6 +56,7 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
     mailbox.corrupt(bytes);
     let holder = mailbox.get(mailbox::Word::Holder) as usize;
     let _ = (mailbox.is_in_state(holder, mailbox::WorkerState::Arrived), mailbox.read::<ipc::GuestResponse>(None));
+    let _ = mailbox.take_queued::<ipc::RunReport>(mailbox::Queue::Reports, &mut 0);
     mailbox.trim(&file);
     let log = write_log::WriteLog::open(&file).expect("map the write log");
     let mut tracker = change_tracker::ChangeTracker::start(&file, Default::default()).expect("start tracking");

@@ -2,7 +2,8 @@
 //!
 //! The machine runs only from a call of [`Machine::run`] until that call or a later one receives the response. Inputs
 //! are queued until the next run, because they have no effect before it. Progress is counted in *steps*: syscalls and
-//! traps. A machine with several CPUs keeps running between the calls (`parallel`).
+//! traps. While a pipeline is open, one run follows another without a call (`pipeline`). A machine with several CPUs keeps
+//! running between the calls (`parallel`).
 
 mod checkpoint;
 mod cow_snapshot;
@@ -10,6 +11,7 @@ mod fork;
 mod interrupt;
 mod memory_limit;
 mod parallel;
+mod pipeline;
 mod query;
 mod run;
 mod schedule;
@@ -31,8 +33,8 @@ use pollux_libos::container::ContainerReport;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_libos::{LibosConfig, LimitCounts, LimitKind, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::{
-    CowSnapshot, Difference, GeneratedInput, Inspect, LogReaders, Machine, MachineLayout, MemorySource, Preempt,
-    Replayable, Restore, StopReason, TrackChanges,
+    AppliedInput, CowSnapshot, Difference, Inspect, LogReaders, Machine, MachineLayout, MemorySource, Pipeline,
+    Preempt, Replayable, Restore, StopReason, TrackChanges,
 };
 use pollux_runner_interface::config::{Hardware, MachineConfig, disks};
 use pollux_runner_interface::control_event::{ControlEvent, VolumeResize};
@@ -89,8 +91,9 @@ pub struct NativeMachine {
     steps: Icount,
     clock: Clock,
     next_run: NextRun,
-    /// The inputs that runs have generated, and that are not in the log yet.
-    generated_inputs: VecDeque<GeneratedInput>,
+    /// The inputs that runs have generated or taken from the queue, and that are not in the log yet.
+    applied_inputs: VecDeque<AppliedInput>,
+    queues: pipeline::Queues,
     /// The state after the last run, without its outputs, and updated for the inputs since.
     report: RunReport,
     run: Option<run::Run>,
@@ -147,6 +150,8 @@ struct NextRun {
     clock_origin_ns: Option<u64>,
     /// See [`Preempt::limit_wait`].
     wait_deadline: Option<Instant>,
+    /// See [`Pipeline::allow_opening`].
+    may_open: bool,
 }
 
 fn unexpected_response() -> BuildError {
@@ -230,7 +235,8 @@ impl NativeMachine {
             steps: Icount(0),
             clock: Clock::default(),
             next_run: NextRun::default(),
-            generated_inputs: VecDeque::new(),
+            applied_inputs: VecDeque::new(),
+            queues: Default::default(),
             // Without room from the start, the end of the input would overtake the input.
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
             run: None,
@@ -471,7 +477,7 @@ impl Machine for NativeMachine {
     fn is_mid_step(&self) -> bool {
         self.report.computation.is_some()
             || self.run.is_some()
-            || !self.generated_inputs.is_empty()
+            || !self.applied_inputs.is_empty()
             || self.fork_pause.is_some()
             || !self.pool.unwritten.is_empty()
             || !self.scheduled.is_empty()
@@ -499,6 +505,14 @@ impl Machine for NativeMachine {
     }
 
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        Some(self)
+    }
+
+    fn pipeline(&self) -> Option<&dyn Pipeline> {
+        Some(self)
+    }
+
+    fn pipeline_mut(&mut self) -> Option<&mut dyn Pipeline> {
         Some(self)
     }
 }

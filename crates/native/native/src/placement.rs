@@ -1,12 +1,17 @@
-//! Keeps the host thread and the workers of a busy machine with one CPU on one CPU of the host.
+//! Chooses the host's CPUs for a busy machine with one CPU.
 //!
-//! Only one of them runs at a time. The kernel would spread them over idle CPUs, where each wake-up costs an interrupt
-//! and the caches. The group is therefore pinned while it is busy, and moves if another CPU has less other work.
+//! Only one worker runs at a time. The kernel would spread them over idle CPUs, where each wake-up costs an interrupt
+//! and the caches. They are therefore pinned while they are busy, and move if another CPU has less other work. The host
+//! thread belongs to that group, unless it gains more from running beside it (`overlap`).
 //!
 //! Source: sched_setaffinity(2), proc_stat(5).
 
+mod overlap;
+
 use crate::child::Child;
+use overlap::{OutputCounts, OverlapRule, Usage};
 use pollux_runner_interface::sys::{SchedulingHint, cpu_time, set_scheduling_hint};
+use pollux_types::Output;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -26,6 +31,7 @@ pub(crate) struct Placement {
     is_parallel: bool,
     /// The CPU to which the group is pinned.
     cpu: Option<usize>,
+    overlap: OverlapRule,
     /// The workers that run a detached thread, and the one that starts.
     detached: BTreeSet<usize>,
     /// A worker that starts on the other CPUs.
@@ -35,9 +41,12 @@ pub(crate) struct Placement {
     background_workers: usize,
     sampled_at: Instant,
     requests: u32,
+    outputs: OutputCounts,
     /// The idle time of each allowed CPU, and the CPU time of the host thread and of each worker, at that instant.
     idle: Vec<(usize, Duration)>,
     used: Vec<Duration>,
+    /// The time for which the workers had polled then, modulo 2^32.
+    polled_ns: u32,
 }
 
 impl Placement {
@@ -49,14 +58,17 @@ impl Placement {
             allowed,
             is_parallel,
             cpu: None,
+            overlap: OverlapRule::default(),
             detached: BTreeSet::new(),
             starting: None,
             has_short_slice: false,
             background_workers: 0,
             sampled_at: Instant::now(),
             requests: 0,
+            outputs: OutputCounts::default(),
             idle: Vec::new(),
             used: Vec::new(),
+            polled_ns: 0,
         }
     }
 }
@@ -72,10 +84,10 @@ fn idle_times(stat: &str) -> impl Iterator<Item = (usize, Duration)> {
 }
 
 /// Returns a better CPU than `cpu`, given the share of time that each was idle, and that the group has used.
-fn better_cpu(cpu: usize, idle: &[(usize, f64)], used: f64) -> Option<usize> {
+fn better_cpu(cpu: usize, idle: &[(usize, f64)], used: f64, min_gain: f64) -> Option<usize> {
     let available = idle.iter().find(|entry| entry.0 == cpu)?.1 + used;
     let best = idle.iter().filter(|entry| entry.0 != cpu).max_by(|a, b| a.1.total_cmp(&b.1))?;
-    (best.1 > available + MIN_GAIN).then_some(best.0)
+    (best.1 > available + min_gain).then_some(best.0)
 }
 
 impl Placement {
@@ -87,7 +99,7 @@ impl Placement {
         self.cpu_count() > 1
     }
 
-    /// Returns the CPUs for the group, or for a worker that runs a detached thread.
+    /// Returns the CPUs for the group, or for a thread that runs beside it.
     fn cpus(&self, is_detached: bool) -> CpuSet {
         let mut cpus = if self.cpu.is_none() || is_detached { self.allowed } else { CpuSet::new() };
         if let Some(cpu) = self.cpu {
@@ -146,9 +158,24 @@ impl Placement {
         }
     }
 
-    /// Counts a request, and revises the choice if that is due.
-    pub(crate) fn update(&mut self, workers: &[Child], now: Instant) {
-        self.requests += 1;
+    /// Returns whether the host thread has other CPUs than the workers.
+    pub(crate) fn is_overlapping(&self) -> bool {
+        self.overlap.is_overlapping()
+    }
+
+    /// Counts runs that have needed no request.
+    pub(crate) fn count_runs(&mut self, count: usize) {
+        self.requests = self.requests.saturating_add(count as u32);
+    }
+
+    /// Counts the outputs of one run.
+    pub(crate) fn count_outputs<'a>(&mut self, outputs: impl Iterator<Item = &'a Output>) {
+        self.outputs.add_run(outputs);
+    }
+
+    /// Counts a request, and revises the choice if that is due. `polled_ns` is the untrusted total of the workers.
+    pub(crate) fn update(&mut self, workers: &[Child], polled_ns: u32, now: Instant) {
+        self.count_runs(1);
         let elapsed = now.saturating_duration_since(self.sampled_at);
         if elapsed < INTERVAL {
             return;
@@ -159,8 +186,19 @@ impl Placement {
             // The host thread must be able to interrupt a worker that computes on its CPU.
             set_scheduling_hint(None, SchedulingHint::Urgent);
         }
-        let cpu = (is_busy && !self.is_parallel && self.has_several_cpus()).then(|| self.choose_cpu(workers, elapsed));
-        self.set_cpu(workers, cpu);
+        let polled =
+            Duration::from_nanos(polled_ns.wrapping_sub(std::mem::replace(&mut self.polled_ns, polled_ns)).into());
+        let outputs = std::mem::take(&mut self.outputs);
+        if !is_busy || self.is_parallel || !self.has_several_cpus() {
+            return self.set_cpu(workers, None);
+        }
+        let was_overlapping = self.is_overlapping();
+        let cpu = self.choose_cpu(workers, elapsed, polled, &outputs);
+        self.set_cpu(workers, Some(cpu));
+        if self.is_overlapping() != was_overlapping {
+            tracing::debug!(is_overlapping = self.is_overlapping(), "moving the replica's thread");
+            self.pin_host_thread();
+        }
     }
 
     /// Leaves the group, and the processes that it starts, to the kernel until it has been busy for another interval.
@@ -175,13 +213,21 @@ impl Placement {
             return;
         }
         self.cpu = cpu;
-        let _ = sched_setaffinity(None, &self.cpus(false));
+        if cpu.is_none() {
+            self.overlap = OverlapRule::default();
+        }
+        self.pin_host_thread();
         for worker in 0..workers.len() {
             self.set_detached(workers, worker, self.detached.contains(&worker));
         }
     }
 
-    fn choose_cpu(&mut self, workers: &[Child], elapsed: Duration) -> usize {
+    fn pin_host_thread(&self) {
+        let _ = sched_setaffinity(None, &self.cpus(self.is_overlapping()));
+    }
+
+    /// Returns the CPU for the workers, and revises whether the host thread shares it.
+    fn choose_cpu(&mut self, workers: &[Child], elapsed: Duration, polled: Duration, outputs: &OutputCounts) -> usize {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         let idle: Vec<_> =
             idle_times(&stat).filter(|&(cpu, _)| cpu < CpuSet::MAX_CPU && self.allowed.is_set(cpu)).collect();
@@ -191,16 +237,31 @@ impl Placement {
         let idle_shares: Vec<_> =
             idle.iter().zip(&self.idle).map(|(now, before)| (now.0, share(now.1, before.1))).collect();
         let is_in_group = |index: &usize| *index == 0 || !self.detached.contains(&(index - 1));
-        let used_share = (0..self.used.len().min(used.len()))
+        let used_share: f64 = (0..self.used.len().min(used.len()))
             .filter(is_in_group)
             .map(|index| share(used[index], self.used[index]))
             .sum();
+        let host = self.used.first().map_or(0.0, |before| share(used[0], *before));
         self.idle = idle;
         self.used = used;
         let Some(cpu) = self.cpu else { return sched_getcpu() };
+        let others = idle_shares.iter().filter(|entry| entry.0 != cpu);
+        let other_idle = others.map(|entry| entry.1).fold(0.0, f64::max);
+        let was_overlapping = self.is_overlapping();
+        let workers = used_share - host - polled.div_duration_f64(elapsed);
+        let output_rate = outputs.rate(elapsed);
+        let frames_per_run = outputs.frames_per_run();
+        self.overlap.update(Usage { workers, host, other_idle, output_rate, frames_per_run });
+        if was_overlapping {
+            return cpu;
+        }
+        if self.is_overlapping() {
+            // The workers need a whole CPU more than the host thread does.
+            return better_cpu(cpu, &idle_shares, used_share, 0.0).unwrap_or(cpu);
+        }
         // Two machines on one CPU must not both move.
         let may_move = RandomState::new().hash_one(elapsed) & 1 == 0;
-        if may_move { better_cpu(cpu, &idle_shares, used_share).unwrap_or(cpu) } else { cpu }
+        if may_move { better_cpu(cpu, &idle_shares, used_share, MIN_GAIN).unwrap_or(cpu) } else { cpu }
     }
 }
 
@@ -239,8 +300,8 @@ mod tests {
             idle_times(stat).map(|(cpu, idle)| (cpu, idle.as_millis())).collect::<Vec<_>>(),
             [(0, 90), (3, 700)]
         );
-        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 1.0), None, "the group itself fills its CPU");
-        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 0.5), Some(3));
-        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 0.6)], 0.5), None);
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 1.0, MIN_GAIN), None, "the group itself fills its CPU");
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 0.5, MIN_GAIN), Some(3));
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 0.6)], 0.5, MIN_GAIN), None);
     }
 }

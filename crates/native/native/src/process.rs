@@ -19,9 +19,9 @@ use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
 use crate::worker_memory::WorkerMemory;
 use pollux_runner_interface::image::Image;
-use pollux_runner_interface::ipc::{GuestRequest, GuestResponse};
+use pollux_runner_interface::ipc::{GuestRequest, GuestResponse, RunReport};
 use pollux_runner_interface::launch::{GUEST_PROCESS_ARG, Role};
-use pollux_runner_interface::mailbox::{MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
+use pollux_runner_interface::mailbox::{MAX_WORKERS, Mailbox, Queue, StopCause, Word, WorkerState};
 use pollux_runner_interface::memory_file::{self, CowBounds, END, MAILBOX, WRITE_LOG};
 use pollux_runner_interface::runner::{Runner, TUNABLES};
 use pollux_runner_interface::sys::{SchedulingHint, set_scheduling_hint};
@@ -550,7 +550,7 @@ impl WorkerPool {
         self.checked_at = Instant::now();
         let started = self.started_count();
         self.placement.add_started(&self.children[..started]);
-        self.placement.update(&self.children, self.checked_at);
+        self.placement.update(&self.children, self.mailbox.get(Word::PolledNs), self.checked_at);
         self.timeouts = self.timeouts.map(|_| 0);
         self.mailbox.word(Word::Stop).store(0, Relaxed);
         self.mailbox.set(Word::Requests, self.requests);
@@ -569,8 +569,31 @@ impl WorkerPool {
         self.try_send(request, attachments).unwrap_or_else(|error| self.abort(&error.to_string()));
     }
 
-    fn has_response(&self) -> bool {
+    pub(crate) fn has_response(&self) -> bool {
         self.mailbox.get(Word::Responses) == self.requests
+    }
+
+    /// Returns whether the workers have queued a report after the byte `start`.
+    pub(crate) fn has_reports(&self, start: usize) -> bool {
+        self.mailbox.queue_end(Queue::Reports) != start
+    }
+
+    /// Returns those reports, and moves `start` behind them. Exits the process if they are invalid.
+    pub(crate) fn receive_reports(&mut self, start: &mut usize) -> Vec<RunReport> {
+        let reports = self.mailbox.take_queued(Queue::Reports, start);
+        let reports: Vec<_> = reports.unwrap_or_else(|error| self.abort(&error.to_string()));
+        self.placement.count_runs(reports.len());
+        reports
+    }
+
+    /// See [`Placement::count_outputs`].
+    pub(crate) fn count_outputs<'a>(&mut self, outputs: impl Iterator<Item = &'a pollux_types::Output>) {
+        self.placement.count_outputs(outputs);
+    }
+
+    /// Returns whether this thread has another CPU than the workers.
+    pub(crate) fn is_overlapping(&self) -> bool {
+        self.placement.is_overlapping()
     }
 
     /// Waits for a response, for a detached thread to stop, for one of at most two `others` to be readable, or for `timeout`.

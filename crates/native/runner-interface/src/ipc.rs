@@ -30,6 +30,18 @@ pub struct RunOptions {
     pub clock_origin_ns: Option<u64>,
     /// With several CPUs, a run ends at once and the guest continues. With this, it ends when all CPUs have stopped.
     pub suspends: bool,
+    #[serde(default)]
+    pub pipeline: Option<PipelineOptions>,
+}
+
+/// Lets the workers start further runs without a request, each with the inputs in [`crate::mailbox::Queue::Inputs`]. The
+/// report of the last run is the response, and the earlier ones go to [`crate::mailbox::Queue::Reports`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct PipelineOptions {
+    /// The most runs after this one.
+    pub further_runs: u32,
+    /// The most steps of each.
+    pub steps: u64,
 }
 
 /// An input that a run applies when it reaches a step.
@@ -195,6 +207,8 @@ pub struct RunReport {
     pub completion_positions: Vec<u32>,
     /// How many of the scheduled inputs the run has applied.
     pub applied_inputs: u32,
+    /// How many inputs the run has taken from the queue, and applied before its first step.
+    pub taken_inputs: u32,
     /// Bytes of input that the console can accept.
     pub console_space: u64,
     /// The size to which a volume needs to grow.

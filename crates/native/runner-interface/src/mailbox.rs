@@ -6,13 +6,18 @@
 //! ```
 //!
 //! One request is outstanding at a time, so one buffer suffices, and any worker can respond. The response is announced
-//! through a pipe, because the host process also waits for its network.
+//! through a pipe, because the host process also waits for its network. A request for a run can open a pipeline, whose
+//! further inputs and reports pass through two queues (`queue`).
 //!
 //! With several CPUs, a lock takes the place of the token, and the first worker serves all requests. Giving the token to a
 //! worker then only wakes it.
 //!
 //! Invariant: the host process trusts nothing here. It checks every index and length, and copies a message before it
 //! decodes it.
+
+mod queue;
+
+pub use queue::{QUEUE_BYTES, Queue};
 
 use crate::memory_file::{MAILBOX, PAGE};
 use crate::sys::shared_memory::SharedMemory;
@@ -33,9 +38,10 @@ pub const MAX_WORKERS: usize = 4096;
 pub const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The buffer keeps at most this much memory between messages.
 const RETAINED_BYTES: usize = 4 << 20;
-/// The words come first. A page for each worker follows, and then the message.
+/// The words come first. A page for each worker follows, then the queues, and then the message.
 const WORDS_BYTES: usize = (WORKER_LENGTHS + MAX_WORKERS) * size_of::<u32>();
-pub const MESSAGE_OFFSET: usize = WORDS_BYTES + MAX_WORKERS * PAGE as usize;
+pub const QUEUES_OFFSET: usize = WORDS_BYTES + MAX_WORKERS * PAGE as usize;
+pub const MESSAGE_OFFSET: usize = QUEUES_OFFSET + 2 * QUEUE_BYTES;
 /// Where the state that a runner exports lies in the message's buffer. The requests and responses for it are short.
 pub const STATE_OFFSET: usize = MESSAGE_OFFSET + PAGE as usize;
 pub const MAX_EXPORT_BYTES: u64 = MAX_MESSAGE_BYTES as u64 - PAGE;
@@ -65,7 +71,7 @@ pub enum Word {
     Snapshot,
     /// The guest's XSAVE components, which a new worker needs before it gets the token.
     Components,
-    /// The guest's number of CPUs, likewise. The remaining words are used only if there are several.
+    /// The guest's number of CPUs, likewise. The next four words are used only if there are several.
     Cpus,
     /// 1 if the host process should send a request, because the guest has an output or needs something.
     Attention,
@@ -74,6 +80,16 @@ pub enum Word {
     /// The lock of the library OS, in a cache line of its own, and the worker that has taken it last.
     Lock = 16,
     LockOwner,
+    /// The words of a pipeline, with a cache line for each writer. This is the end of the queued inputs in bytes.
+    InputsEnd = 32,
+    /// 1 if the run in progress should be the last one.
+    Close,
+    /// The end of the queued reports in bytes.
+    ReportsEnd = 48,
+    /// The start of the inputs that no run has taken.
+    InputsStart = 64,
+    /// The time for which the workers have polled for inputs, modulo 2^32.
+    PolledNs,
 }
 
 /// The 64-bit words of a machine with several CPUs, each in a cache line of its own.
@@ -113,6 +129,8 @@ pub struct Mailbox {
     buffer: Vec<u8>,
     /// The longest message whose memory has not been released.
     used_bytes: usize,
+    /// The most that each [`Queue`] has held.
+    queue_bytes: [usize; 2],
 }
 
 fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
@@ -150,7 +168,7 @@ impl Mailbox {
     /// Maps the mailbox of a memory file.
     pub fn open(file: &File) -> io::Result<Self> {
         let memory = SharedMemory::map(file, MAILBOX, MESSAGE_OFFSET + MAX_MESSAGE_BYTES)?;
-        Ok(Self { memory, buffer: Vec::new(), used_bytes: 0 })
+        Ok(Self { memory, buffer: Vec::new(), used_bytes: 0, queue_bytes: [0; 2] })
     }
 
     #[inline]
@@ -284,14 +302,16 @@ impl Mailbox {
     /// Returns an upper bound on the memory that the mailbox occupies without the workers' pages, in bytes.
     #[inline]
     pub fn used_bytes(&self) -> u64 {
-        (WORDS_BYTES + self.used_bytes.min(RETAINED_BYTES)) as u64
+        (WORDS_BYTES + self.queue_bytes.iter().sum::<usize>() + self.used_bytes.min(RETAINED_BYTES)) as u64
     }
 
-    /// Overwrites the words and the message with `bytes`, as a hostile guest can.
+    /// Overwrites the words, the message and the queued reports with `bytes`, as a hostile guest can.
     pub fn corrupt(&self, bytes: &[u8]) {
         let (words, message) = bytes.split_at(bytes.len().min(size_of::<[u32; 8]>()));
         self.memory.write(0, words);
         self.memory.write(MESSAGE_OFFSET, &message[..message.len().min(RETAINED_BYTES)]);
+        self.memory.write(Queue::Reports.offset(), &message[..message.len().min(QUEUE_BYTES)]);
+        self.set(Word::ReportsEnd, self.get(Word::Length));
     }
 }
 
@@ -334,7 +354,7 @@ impl io::Write for MessageWriter<'_> {
 mod tests {
     use super::*;
 
-    fn pair() -> [Mailbox; 2] {
+    pub(super) fn pair() -> [Mailbox; 2] {
         let file = crate::memory_file::create().expect("create the memory file");
         [(); 2].map(|()| Mailbox::open(&file).expect("map the mailbox"))
     }

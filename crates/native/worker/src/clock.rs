@@ -88,6 +88,12 @@ impl ClockReader {
         advances
     }
 
+    /// See [`HostClock::now_ns`].
+    #[inline]
+    pub(crate) fn host_time_ns(&mut self, is_faulting: bool) -> u64 {
+        self.host_clock.now_ns(is_faulting)
+    }
+
     /// Returns whether [`ClockReader::read`] has been called for `step`.
     #[inline]
     pub(crate) fn has_read(&self, step: Icount) -> bool {

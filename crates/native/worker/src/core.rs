@@ -11,6 +11,7 @@
 mod export;
 mod inputs;
 mod parallel;
+mod pipeline;
 mod preempt;
 mod query;
 mod stepping;
@@ -115,6 +116,8 @@ pub struct Core {
     frame_count: usize,
     first_output_step: u64,
     scheduled: inputs::ScheduledInputs,
+    #[serde(skip)]
+    pipelined: pipeline::PipelinedRun,
     /// The thread that made the last step.
     last_task: Option<TaskId>,
     /// Running hash of all syscall results.
@@ -172,6 +175,7 @@ impl Core {
             frame_count: 0,
             first_output_step: 0,
             scheduled: Default::default(),
+            pipelined: Default::default(),
             last_task: None,
             result_hash: 0,
             parallel,
@@ -259,6 +263,7 @@ impl Core {
             outputs: std::mem::take(&mut self.outputs),
             completion_positions: std::mem::take(&mut self.scheduled.completion_positions),
             applied_inputs: std::mem::take(&mut self.scheduled).applied,
+            taken_inputs: std::mem::take(&mut self.pipelined).taken_inputs,
             console_space: self.os.console_input_space() as u64,
             growth_request: self
                 .os
@@ -401,6 +406,9 @@ impl Core {
         }
         self.max_heap_bytes = heap::live_bytes() + self.os.config().max_memory / HEAP_STEP_DIVISOR;
         self.clock_reader.start_run(self.platform.steps, options.clock_origin_ns);
+        if options.pipeline.is_some() {
+            self.pipelined.started_ns = self.host_time_ns();
+        }
         self.run = Some(options);
     }
 
@@ -483,6 +491,9 @@ impl Core {
             }
             RunState::Blocked | RunState::Running => {}
         }
+        if !self.outputs.is_empty() && self.is_report_due() {
+            return Some(RunnerStop::Limit);
+        }
         // The clients can work meanwhile if the next thread computes, or if they get enough responses.
         let is_end_of_batch = || {
             let is_computing = self.os.current_task() != self.last_task && self.is_cpu_bound();
@@ -498,6 +509,9 @@ impl Core {
 
     /// Returns whether enough frames wait. With a backup, each batch also costs a message and its acknowledgement.
     fn has_batch_of_frames(&self) -> bool {
+        if self.run.is_some_and(|run| run.pipeline.is_some()) {
+            return false;
+        }
         let is_alone = self.run.is_some_and(|run| run.may_preempt);
         let frames = if is_alone { BATCH_FRAMES } else { PROTECTED_BATCH_FRAMES };
         self.frame_count >= frames && self.platform.steps.0 - self.first_output_step >= BATCH_STEPS

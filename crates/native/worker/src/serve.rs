@@ -5,6 +5,7 @@
 //! is therefore a copy of the machine.
 
 mod parallel;
+mod pipeline;
 
 use crate::core::{BackgroundThread, Core, RunEnd, StateEncoding};
 use crate::host_clock::HostClock;
@@ -186,8 +187,13 @@ impl Worker {
                 }
                 RunEnd::Stop(reason) => {
                     let next = with_machine_heap(|| core.next_worker());
+                    let next_run = core.next_run();
                     let report = core.report(reason);
-                    return Ok(Release::Respond(GuestResponse::Ran(report), next));
+                    let Some(options) = next_run.filter(|_| self.queue_report(&report)) else {
+                        return Ok(Release::Respond(GuestResponse::Ran(report), next));
+                    };
+                    drop(report);
+                    self.start_next_run(core, options, reason)?;
                 }
             }
         }

@@ -201,7 +201,7 @@ impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
     fn run_steps(&mut self, steps: u64) -> StopReason {
         let until = self.machine.icount().after(steps);
         let mut reason = self.machine.run(until);
-        while self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step()) {
+        while self.machine.pipeline().is_some_and(|pipeline| pipeline.is_running()) {
             reason = self.machine.run(until);
         }
         let spent_ns = (self.cpu_clock)(&self.machine).saturating_sub(self.cpu_ns.end);

@@ -43,6 +43,8 @@ mod newer_records;
 #[cfg(target_arch = "x86_64")]
 mod partitions;
 #[cfg(target_arch = "x86_64")]
+mod pipeline;
+#[cfg(target_arch = "x86_64")]
 mod postgres;
 #[cfg(target_arch = "x86_64")]
 mod recovery;

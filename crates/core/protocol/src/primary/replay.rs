@@ -30,6 +30,13 @@ impl Primary {
         self.peers.iter().all(|peer| peer.replay.admits_completion(budget))
     }
 
+    /// Returns whether the guest may see `count` more of them complete, before any of those is logged.
+    #[must_use]
+    pub fn admits_unlogged_completions(&self, count: usize) -> bool {
+        let budget = self.disk_budget();
+        self.peers.iter().all(|peer| peer.replay.has_budget_for(count, budget))
+    }
+
     /// Returns whether a backup has lacked disk requests for so long that the speed of its disks must be measured again.
     /// Checkpoints follow the guest's execution time, of which a guest that waits for its disk has little.
     #[must_use]

@@ -162,17 +162,11 @@ impl Machine for FakeMachine {
 }
 
 impl Preempt for FakeMachine {
-    fn is_in_long_step(&self) -> bool {
-        false
-    }
     fn is_idle(&self) -> bool {
         self.outputs.is_empty() && !self.halted && self.idle.is_some_and(|(at, _)| self.icount >= at)
     }
     fn request_stop(&mut self) {}
     fn follow_host_clock(&mut self, _time: VirtTime) {}
-    fn take_generated_input(&mut self) -> Option<pollux_machine::GeneratedInput> {
-        None
-    }
     fn has_detached_threads(&self) -> bool {
         false
     }

@@ -4,8 +4,13 @@
 pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
+mod pipeline;
 
-use pollux_machine::{CowSnapshot, Inspect, Machine, PageEncoder, Preempt, Replayable, StopReason, TrackChanges};
+use crate::random::Rng;
+use pipeline::ModelPipeline;
+use pollux_machine::{
+    AppliedInput, CowSnapshot, Inspect, Machine, PageEncoder, Pipeline, Preempt, Replayable, StopReason, TrackChanges,
+};
 use pollux_riscv::RiscvMachine;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
@@ -80,11 +85,30 @@ pub(crate) struct TracedMachine {
     /// If set, each run counts it up and gives it to the machine. It is in no log and no checkpoint, so the model
     /// machine cannot be replayed.
     noise: Option<u64>,
+    pipeline: Option<ModelPipeline>,
 }
 
 impl TracedMachine {
     pub(crate) fn new(inner: Box<dyn CowSnapshot>, trace: Rc<RefCell<MachineTrace>>, noise: Option<u64>) -> Self {
-        Self { inner, trace, checkpoint_trace: Vec::new(), noise }
+        Self { inner, trace, checkpoint_trace: Vec::new(), noise, pipeline: None }
+    }
+
+    /// Gives the machine a pipeline, if there is a `seed` for its random choices.
+    pub(crate) fn with_pipeline(self, seed: Option<u64>) -> Self {
+        Self { pipeline: seed.map(|seed| ModelPipeline::new(Rng::new(seed, "pipeline"))), ..self }
+    }
+
+    fn reported_position(&self) -> Option<(Icount, VirtTime)> {
+        self.pipeline.as_ref()?.position()
+    }
+
+    fn model_pipeline(&mut self) -> &mut ModelPipeline {
+        self.pipeline.as_mut().expect("`pipeline_mut` has checked that there is one")
+    }
+
+    #[track_caller]
+    fn assert_stopped(&self) {
+        assert!(!self.is_running(), "the loop uses a machine that is running");
     }
 
     fn tracker(&mut self) -> &mut dyn TrackChanges {
@@ -94,10 +118,10 @@ impl TracedMachine {
 
 impl Machine for TracedMachine {
     fn icount(&self) -> Icount {
-        self.inner.icount()
+        self.reported_position().map_or(self.inner.icount(), |(icount, _)| icount)
     }
     fn time(&self) -> VirtTime {
-        self.inner.time()
+        self.reported_position().map_or(self.inner.time(), |(_, time)| time)
     }
     fn run(&mut self, until: Icount) -> StopReason {
         let from = self.inner.icount();
@@ -105,17 +129,22 @@ impl Machine for TracedMachine {
             *noise += 1;
             self.inner.apply(&Input::Entropy { slot: SlotId::MAX, request: 0, bytes: noise.to_le_bytes().into() });
         }
-        let stop = self.inner.run(until);
+        let stop = match &mut self.pipeline {
+            Some(pipeline) => pipeline.run(&mut self.inner, until),
+            None => self.inner.run(until),
+        };
         self.trace.borrow_mut().steps += self.inner.icount().since(from);
         stop
     }
     fn apply(&mut self, input: &Input) {
+        self.assert_stopped();
         self.inner.apply(input);
     }
     fn take_output(&mut self) -> Option<Output> {
-        let output = self.inner.take_output()?;
+        let reported = self.pipeline.as_mut().and_then(|pipeline| pipeline.outputs.pop_front());
+        let output = if reported.is_some() || self.is_running() { reported? } else { self.inner.take_output()? };
         if let Some(hash) = fingerprint(&output) {
-            self.trace.borrow_mut().outputs.push((self.inner.icount(), hash));
+            self.trace.borrow_mut().outputs.push((self.icount(), hash));
         }
         Some(output)
     }
@@ -129,7 +158,8 @@ impl Machine for TracedMachine {
         self.inner.pending_requests()
     }
     fn is_mid_step(&self) -> bool {
-        self.inner.is_mid_step()
+        let has_applied = self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.applied.is_empty());
+        self.is_running() || has_applied || self.inner.is_mid_step()
     }
 
     fn reboot_count(&self) -> u64 {
@@ -143,6 +173,44 @@ impl Machine for TracedMachine {
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
         self.inner.preemption_mut()
     }
+
+    fn pipeline(&self) -> Option<&dyn Pipeline> {
+        self.pipeline.as_ref()?;
+        Some(self)
+    }
+
+    fn pipeline_mut(&mut self) -> Option<&mut dyn Pipeline> {
+        self.pipeline.as_ref()?;
+        Some(self)
+    }
+}
+
+impl Pipeline for TracedMachine {
+    fn is_running(&self) -> bool {
+        self.reported_position().is_some()
+    }
+    fn allow_opening(&mut self) {
+        self.model_pipeline().may_open = true;
+    }
+    fn is_open(&self) -> bool {
+        self.pipeline.as_ref().is_some_and(ModelPipeline::is_open)
+    }
+    fn has_room(&self, bytes: usize) -> bool {
+        self.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_room(bytes))
+    }
+    fn queue(&mut self, input: Input) {
+        self.model_pipeline().queue(input);
+    }
+    fn close(&mut self) {
+        let from = self.inner.icount();
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.close(&mut self.inner);
+        }
+        self.trace.borrow_mut().steps += self.inner.icount().since(from);
+    }
+    fn take_applied_input(&mut self) -> Option<AppliedInput> {
+        self.model_pipeline().applied.pop_front()
+    }
 }
 
 impl Replayable for TracedMachine {
@@ -150,6 +218,7 @@ impl Replayable for TracedMachine {
         self.inner.prepare_digest(max_pages)
     }
     fn digest(&mut self) -> Digest {
+        self.assert_stopped();
         self.inner.digest()
     }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
@@ -166,6 +235,7 @@ impl TrackChanges for TracedMachine {
         self.tracker().start_tracking();
     }
     fn capture_changes(&mut self) {
+        self.assert_stopped();
         let trace = Rc::clone(&self.trace);
         let outputs = &trace.borrow().outputs;
         self.checkpoint_trace = (outputs.len() as u64).to_le_bytes().to_vec();
@@ -195,6 +265,7 @@ impl TrackChanges for TracedMachine {
 
 impl CowSnapshot for TracedMachine {
     fn begin_snapshot(&mut self) {
+        self.assert_stopped();
         self.inner.begin_snapshot();
     }
     fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64> {

@@ -360,6 +360,7 @@ impl Simulation {
 
     fn build_machine(&mut self, host_id: HostId, client: HostId, session_id: u64) -> BackupInput {
         let should_corrupt = std::mem::take(&mut self.hosts[host_id].corrupt_next_machine);
+        let pipeline_seed = self.process_config.pipeline_seed;
         let noise = self.plan.strategy.is_speculative().then_some((host_id as u64 + 1) << 32);
         let kind = self.plan.machine;
         let Some(session) = self.session(host_id, client, session_id) else { return BackupInput::Failed };
@@ -370,7 +371,8 @@ impl Simulation {
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
                 *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.primary_trace.0.clone() };
-                session.machine = Some(TracedMachine::new(machine, session.trace.clone(), noise));
+                let machine = TracedMachine::new(machine, session.trace.clone(), noise);
+                session.machine = Some(machine.with_pipeline(pipeline_seed));
                 BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK_SLOT, false)] }
             }
             Err(reason) => BackupInput::Rejected(reason),

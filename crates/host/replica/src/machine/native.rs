@@ -189,6 +189,10 @@ impl GuestProcess for NativeMachine {
             Some(readers) => self.set_log_readers(readers),
             None => self.begin_replay(),
         }
+        #[cfg(debug_assertions)]
+        if std::env::var_os("POLLUX_PIPELINE_FAULT").is_some() {
+            self.force_pipeline();
+        }
         self.watch_events(|| {
             let fds = io.event_fds();
             EventFds { control: Box::new(fds.control), nic: Box::new(fds.nic) }

@@ -253,10 +253,6 @@ impl NativeMachine {
 }
 
 impl Preempt for NativeMachine {
-    fn is_in_long_step(&self) -> bool {
-        self.run.is_some()
-    }
-
     fn is_idle(&self) -> bool {
         let has_work =
             self.run.is_some() || self.transfer.is_some() || !self.inputs.is_empty() || !self.outputs.is_empty();
@@ -276,10 +272,6 @@ impl Preempt for NativeMachine {
 
     fn limit_wait(&mut self, timeout: Duration) {
         self.next_run.wait_deadline = Instant::now().checked_add(timeout);
-    }
-
-    fn take_generated_input(&mut self) -> Option<GeneratedInput> {
-        self.generated_inputs.pop_front()
     }
 
     fn has_detached_threads(&self) -> bool {

@@ -7,7 +7,7 @@ use super::*;
 use crate::changes::PageSource;
 use crate::process::RESPONSE_TIMEOUT;
 use pollux_runner_interface::clock_advance::MAX_ADVANCES;
-use pollux_runner_interface::ipc::RunOptions;
+use pollux_runner_interface::ipc::{PipelineOptions, RunOptions};
 use pollux_runner_interface::mailbox::StopCause;
 use std::os::fd::AsFd;
 
@@ -33,13 +33,14 @@ pub struct EventFds {
 /// A run in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Run {
-    until: Icount,
-    started: Instant,
+    pub(super) until: Icount,
+    pub(super) started: Instant,
     /// When to interrupt the worker.
-    stop_at: Instant,
+    pub(super) stop_at: Instant,
     pub(super) is_stopping: bool,
     /// See [`RunOptions::suspends`].
-    suspends: bool,
+    pub(super) suspends: bool,
+    pub(super) pipeline: Option<PipelineOptions>,
 }
 
 impl NativeMachine {
@@ -103,11 +104,16 @@ impl NativeMachine {
                 }
                 self.limit_replay_memory();
                 self.start_run(until);
+                // The caller has outputs to send meanwhile.
+                if self.is_open() {
+                    return StopReason::Limit;
+                }
             }
+            let is_pipelined = self.run.is_some_and(|run| run.pipeline.is_some());
             self.wait_for_run(true);
             // Also return after a run that started earlier. If all runs are long, this is the caller's only
             // opportunity to apply inputs.
-            if self.run.is_some() {
+            if self.run.is_some() || is_pipelined {
                 return StopReason::Limit;
             } else if self.outputs.is_empty() && self.inputs.is_empty() {
                 return self.stop_reason(false);
@@ -146,7 +152,7 @@ impl NativeMachine {
     }
 
     /// Returns how long the next run may last.
-    fn run_limit(&self, now: Instant) -> Duration {
+    pub(super) fn run_limit(&self, now: Instant) -> Duration {
         let is_alone = self.report.computation.as_ref().is_some_and(|computation| !computation.is_contended);
         let is_busy = self.report.is_cpu_bound || self.interrupted_at.is_some_and(|at| now < at + BUSY_PERIOD);
         let limit = if is_busy { BUSY_RUN } else { LONG_RUN };
@@ -182,6 +188,7 @@ impl NativeMachine {
             until = until.min(self.steps.after(1));
         }
         self.hash_request.take_if(|_| until > self.steps);
+        let pipeline = self.open_pipeline(until);
         let options = RunOptions {
             until,
             release_snapshot: self.take_cow_release(),
@@ -189,9 +196,10 @@ impl NativeMachine {
             may_preempt: self.readers == Some(LogReaders::None),
             clock_origin_ns: if self.is_parallel() { None } else { self.next_run.clock_origin_ns },
             suspends,
+            pipeline,
         };
         let stop_at = started + self.run_limit(started);
-        self.run = Some(Run { until, started, stop_at, is_stopping: false, suspends });
+        self.run = Some(Run { until, started, stop_at, is_stopping: false, suspends, pipeline });
         let mut inputs = self.take_inputs();
         let mut attachments = Vec::new();
         for input in &mut inputs {
@@ -209,6 +217,7 @@ impl NativeMachine {
 
     /// Interrupts the worker, and returns the updated run.
     pub(super) fn stop_run(&mut self, run: Run, cause: StopCause, now: Instant) -> Run {
+        self.begin_closing();
         self.pool.stop_run(cause);
         self.interrupted_at = Some(now);
         *self.run.insert(Run { stop_at: now + 2 * BUSY_RUN, is_stopping: true, ..run })
@@ -218,17 +227,23 @@ impl NativeMachine {
     pub(super) fn finish_run(&mut self) {
         self.encode_pages(PageSource::File, usize::MAX);
         while !self.wait_for_query(false) || !self.wait_for_fork(false) {}
+        self.begin_closing();
         while self.run.is_some() {
             self.wait_for_run(false);
         }
     }
 
-    /// Waits for the run in progress to end. Returns earlier after a timeout, and with `watches_events` for an event.
-    fn wait_for_run(&mut self, watches_events: bool) {
+    /// Waits for the run in progress to end. Returns earlier after a timeout, and with `watches_events` for an event or a
+    /// queued report.
+    pub(super) fn wait_for_run(&mut self, watches_events: bool) {
         let mut now = Instant::now();
         let return_at = now + RESPONSE_TIMEOUT;
         while let Some(mut run) = self.run {
-            if now >= run.stop_at {
+            let reports_start = run.pipeline.map(|_| self.queues.reports_start);
+            let has_report =
+                |pool: &WorkerPool| pool.has_response() || reports_start.is_some_and(|it| pool.has_reports(it));
+            // This thread may only have been late in reading a report.
+            if now >= run.stop_at && !has_report(&self.pool) {
                 if run.is_stopping {
                     self.abort_if_far_over_limit();
                 }
@@ -238,15 +253,23 @@ impl NativeMachine {
             }
             let fds = if watches_events && !run.is_stopping { self.event_fds.as_ref() } else { None };
             // A frame interrupts only a computation. Other threads soon take it, together with later ones.
-            let nic =
-                if self.readers.is_some() && self.report.is_cpu_bound { fds.map(|fds| fds.nic.as_fd()) } else { None };
-            let has_event =
-                self.pool.wait(&[fds.map(|fds| fds.control.as_fd()), nic], run.stop_at.saturating_duration_since(now));
+            let takes_frames = self.is_open() || (self.readers.is_some() && self.report.is_cpu_bound);
+            let nic = if takes_frames { fds.map(|fds| fds.nic.as_fd()) } else { None };
+            let timeout = run.stop_at.saturating_duration_since(now);
+            let has_event = self.pool.wait_unless(has_report, &[fds.map(|fds| fds.control.as_fd()), nic], timeout);
             now = Instant::now();
-            match self.pool.receive() {
-                Some(GuestResponse::Ran(report)) => return self.accept_report(report, run, now),
+            // The queue is complete only once the response has arrived.
+            let response = self.pool.receive();
+            let has_queued_report = self.accept_queued_reports(now);
+            match response {
+                Some(GuestResponse::Ran(report)) => {
+                    let run = self.run.expect("a queued report is followed by a run");
+                    let last_start = self.steps;
+                    self.accept_report(report, run, now);
+                    return self.end_pipeline(last_start);
+                }
                 Some(_) => self.pool.abort("unexpected response"),
-                None if has_event || now >= return_at => return,
+                None if has_event || now >= return_at || (has_queued_report && watches_events) => return,
                 None => {}
             }
         }
@@ -266,20 +289,27 @@ impl NativeMachine {
         self.clock = clock;
         if self.readers.is_some() && !report.clock_advances.is_empty() {
             let input = ControlEvent::AdvanceClock(std::mem::take(&mut report.clock_advances)).into_input();
-            self.generated_inputs.push_back(GeneratedInput { icount: self.steps, input });
+            self.applied_inputs.push_back(AppliedInput { icount: self.steps, input });
         }
     }
 
-    fn accept_report(&mut self, mut report: RunReport, Run { until, started, suspends, .. }: Run, now: Instant) {
+    pub(super) fn accept_report(
+        &mut self,
+        mut report: RunReport,
+        Run { until, started, suspends, .. }: Run,
+        now: Instant,
+    ) {
         if report.steps < self.steps || (report.steps > until.max(self.steps) && !self.is_parallel()) {
             self.pool.abort("invalid step count");
         }
+        self.accept_taken_inputs(report.taken_inputs);
         let start_time = self.time();
         self.accept_scheduled(&report);
         if report.detached.len() > MAX_DETACHED_THREADS {
             self.pool.abort("too many detached threads");
         }
         self.accept_clock(&mut report, start_time);
+        self.pool.count_outputs(report.outputs.iter().map(|(output, _)| output));
         let is_hashed = self.readers != Some(LogReaders::None);
         if let Err(cause) =
             self.outputs.accept(std::mem::take(&mut report.outputs), &self.libos_config.volumes, is_hashed)

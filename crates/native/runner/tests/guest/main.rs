@@ -11,10 +11,12 @@ mod replication;
 mod upgrades;
 
 use pollux_libos::LibosConfig;
-use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
+use pollux_machine::{
+    HeapMemory, Machine, Pipeline, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason,
+};
 use pollux_native::{CpuChoice, Image, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -41,6 +43,7 @@ const TESTS: &[Test] = &[
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("scheduled_inputs_act_like_applied_ones", scheduled_inputs_act_like_applied_ones),
+    ("queued_inputs_are_applied_once_at_the_reported_steps", queued_inputs_are_applied_once_at_the_reported_steps),
     ("unknown_control_event_stops_the_machine", unknown_control_event_stops_the_machine),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
     ("checkpoints_reproduce_the_memory_file", checkpoints::checkpoints_reproduce_the_memory_file),
@@ -225,7 +228,7 @@ fn scheduled_inputs_act_like_applied_ones(_: &str, directory: &Path) {
             }
         }
         // On a busy host, a run can return before its worker has responded. No input may be applied then.
-        if primary.is_in_long_step() {
+        if primary.is_running() {
             continue;
         }
         let rate = ClockRate::default();
@@ -246,6 +249,46 @@ fn scheduled_inputs_act_like_applied_ones(_: &str, directory: &Path) {
         assert!(!backup.is_mid_step());
         assert_eq!((backup.time(), digest(&mut backup)), (primary.time(), digest(&mut primary)));
     }
+}
+
+fn queued_inputs_are_applied_once_at_the_reported_steps(_: &str, directory: &Path) {
+    use pollux_machine::ScheduleInputs;
+    let mut primary = random_syscall_machine(directory);
+    let mut backup = random_syscall_machine(directory);
+    primary.force_pipeline();
+    let mut expected = String::new();
+    let mut queued = VecDeque::new();
+    let mut queued_count = 0;
+    for iteration in 1.. {
+        primary.allow_opening();
+        let stop = primary.run(primary.icount().after(31));
+        if iteration % 7 == 0 && primary.is_open() {
+            primary.close();
+        }
+        while let Some(applied) = primary.take_applied_input() {
+            assert_eq!(Some(&applied.input), queued.pop_front().as_ref());
+            backup.schedule(applied.icount, applied.input);
+        }
+        replication::take_outputs(&mut primary, &mut expected);
+        let rate = ClockRate::default();
+        if primary.is_open() {
+            let input = Input::Clock { time: primary.time().after(std::time::Duration::from_micros(900)), rate };
+            queued.push_back(input.clone());
+            queued_count += 1;
+            primary.queue(input);
+        } else if stop == StopReason::Halted {
+            break;
+        } else if let StopReason::Idle { wake: Some(time) } = stop {
+            assert!(queued.is_empty(), "a machine that has stopped has applied all its inputs");
+            let input = primary.interrupt(false).unwrap_or(Input::Clock { time, rate });
+            backup.schedule(primary.icount(), input.clone());
+            primary.apply(&input);
+        }
+    }
+    assert!(queued_count > 0);
+    let (console, status) = run(&mut backup, END, u64::MAX);
+    assert_eq!((console + "exit 0", status), (expected, Some(0)));
+    assert_eq!((backup.time(), digest(&mut backup)), (primary.time(), digest(&mut primary)));
 }
 
 fn unknown_control_event_stops_the_machine(_: &str, directory: &Path) {

@@ -2,7 +2,7 @@
 
 use super::{END, compile, create_machine, digest, run};
 use pollux_machine::LogReaders;
-use pollux_machine::{CowSnapshot, HeapMemory, Machine, Preempt, Restore, RestoreBuilder, StopReason};
+use pollux_machine::{CowSnapshot, HeapMemory, Machine, Pipeline, Preempt, Restore, RestoreBuilder, StopReason};
 use pollux_native::NativeMachine;
 use pollux_types::{ClockRate, Icount, Input, Output, VirtTime};
 use rustix::process::{Pid, Signal, kill_process};
@@ -54,7 +54,7 @@ impl Pair {
         let started = Instant::now();
         for iteration in 0.. {
             assert!(started.elapsed() < TIMEOUT, "{scenario} does not end: {}", pair.outputs[0]);
-            if !pair.primary.is_in_long_step() {
+            if !pair.primary.is_running() {
                 let time = VirtTime(started.elapsed().as_nanos() as u64);
                 pair.apply(&Input::Clock { time, rate: ClockRate::default() });
             }
@@ -197,7 +197,7 @@ pub(super) fn signalled_processes_stop_for_a_snapshot(_: &str, directory: &Path)
     let is_between_steps = |machine: &NativeMachine| machine.is_mid_step() || machine.has_detached_threads();
     let iterate = |machine: &mut NativeMachine, force| {
         assert!(started.elapsed() < TIMEOUT, "the machine does not reach a step boundary");
-        if !machine.is_in_long_step() {
+        if !machine.is_running() {
             machine.apply(&Input::Clock {
                 time: VirtTime(started.elapsed().as_nanos() as u64),
                 rate: ClockRate::default(),
