@@ -5,12 +5,13 @@
 //! and those that were allocated since tracking last restarted. Each is compared with its *shadow*, a copy of what the
 //! receivers have, so that only the changed lines are sent. A page that is written often thus costs no fault.
 //!
-//! Open pages that no longer change waste comparisons. A restart closes all pages, and costs a fault for each that is written
-//! again. Tracking restarts when the waste has reached that cost.
+//! Open pages that no longer change waste comparisons, so a restart closes them. It leaves the *hot* pages open, which keep
+//! changing: each would cost a fault in every worker that writes it. Tracking restarts when the waste has reached the cost of
+//! a restart.
 
 use crate::mapped_pages::{MappedPage, MappedPages};
 use pollux_runner_interface::memory_file::{CowBounds, PAGE, STATE, data_ranges};
-use pollux_runner_interface::write_log::{LoggedWrite, WriteKind, WriteLog};
+use pollux_runner_interface::write_log::{LoggedWrite, MAX_HOT_EXTENTS, WriteKind, WriteLog};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -20,15 +21,21 @@ use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 /// A write fault, and protecting its page again, costs as much as this many comparisons.
-const COMPARISONS_PER_FAULT: u64 = 150;
+const COMPARISONS_PER_FAULT: u64 = 50;
 /// The same for the rest of a restart.
 const COMPARISONS_PER_RESTART: u64 = 8192;
+/// A restart saves none of the comparisons of a hot page. It also takes about this many checkpoints to see which are hot.
+const COMPARISONS_PER_HOT_PAGE: u64 = 16;
+/// See [`Shadow::changes`]. At the limit, a page stays hot while it changes once between two restarts.
+const HOT_CHANGES: u8 = 2;
+const MAX_CHANGES: u8 = 3;
 /// Another thread shortens the comparison if it gets this many pages.
 const MIN_PAGES_PER_THREAD: usize = 384;
 /// The pages that a thread takes at a time.
 const PAGES_PER_BATCH: usize = 32;
-/// The most shadows (64 MiB). A checkpoint with more than half as many pages creates none, and restarts the tracking.
-const MAX_SHADOWS: usize = 16384;
+/// The most shadows (64 MiB). A checkpoint with more than half as many pages besides the hot ones creates none, and
+/// restarts the tracking.
+const MAX_SHADOWS: usize = MAX_HOT_EXTENTS;
 /// How much larger than the file the pages of a checkpoint may be, because some of them are holes.
 const MAX_HOLE_BYTES: u64 = 64 << 20;
 
@@ -49,6 +56,11 @@ fn normalize(extents: &mut Vec<Range<u64>>) {
         }
         touches
     });
+}
+
+fn contains(normalized: &[Range<u64>], offset: u64) -> bool {
+    let index = normalized.partition_point(|extent| extent.end <= offset);
+    normalized.get(index).is_some_and(|extent| extent.contains(&offset))
 }
 
 /// Returns what two normalized lists have in common.
@@ -92,8 +104,8 @@ struct Shadow {
     content: Box<Page>,
     /// The content is zero, and the page is not known to be allocated. Reading it through a mapping would allocate it.
     may_be_hole: bool,
-    /// It has changed since tracking last restarted.
-    is_recent: bool,
+    /// The checkpoints in which it has changed, up to [`MAX_CHANGES`]. A restart halves this number.
+    changes: u8,
 }
 
 /// A page of the file and its shadow.
@@ -146,6 +158,8 @@ pub(crate) struct ChangeTracker {
     bounds: CowBounds,
     /// The extents that a worker may write without an entry in the log.
     open: Vec<Range<u64>>,
+    /// How many of their pages the last restart has left open.
+    hot_pages: u64,
     /// For the next checkpoint.
     pending: Changes,
     /// What earlier checkpoints have had since the snapshot of a joining backup.
@@ -157,7 +171,7 @@ pub(crate) struct ChangeTracker {
     may_add_shadows: bool,
     mapped: MappedPages,
     /// The costs since the last restart, in comparisons: of the pages that had not changed, and of the faults in pages that
-    /// had been written before.
+    /// it has closed too early.
     waste: u64,
     restart_cost: u64,
 }
@@ -167,11 +181,12 @@ impl ChangeTracker {
     pub(crate) fn start(file: &File, bounds: CowBounds) -> io::Result<Self> {
         let log = WriteLog::open(file)?;
         log.drain(file)?;
-        log.set_bounds(bounds);
+        log.restart(bounds, &[]);
         Ok(Self {
             log,
             bounds,
             open: Vec::new(),
+            hot_pages: 0,
             pending: Changes::default(),
             since_join: None,
             has_overflowed: false,
@@ -188,18 +203,20 @@ impl ChangeTracker {
         let entries = self.log.drain(file)?;
         self.has_overflowed |= entries.is_none();
         let everything = || vec![LoggedWrite { kind: WriteKind::Written, extent: STATE }];
+        let mut opened = Vec::new();
         for LoggedWrite { kind, extent } in entries.unwrap_or_else(everything) {
             match kind {
                 WriteKind::Opened => {
-                    if self.shadows.contains_key(&extent.start) {
+                    if self.shadows.contains_key(&extent.start) && !contains(&self.open, extent.start) {
                         self.restart_cost += COMPARISONS_PER_FAULT;
                     }
-                    self.open.push(extent);
+                    opened.push(extent);
                 }
                 WriteKind::Written => self.pending.pages.push(extent),
                 WriteKind::Cleared => self.pending.cleared.push(extent),
             }
         }
+        self.open.append(&mut opened);
         normalize(&mut self.open);
         self.pending.pages.extend_from_slice(&self.open);
         for unprotected in self.bounds.unused() {
@@ -216,25 +233,37 @@ impl ChangeTracker {
         self.pending.normalize();
     }
 
-    fn is_large(changes: &Changes) -> bool {
-        changes.page_bytes() / PAGE > MAX_SHADOWS as u64 / 2
+    fn is_large(&self, changes: &Changes) -> bool {
+        changes.page_bytes() / PAGE > self.hot_pages + MAX_SHADOWS as u64 / 2
     }
 
     /// Returns whether [`ChangeTracker::restart`] is due. Call [`ChangeTracker::collect`] first.
     pub(crate) fn should_restart(&self) -> bool {
-        self.has_overflowed || self.waste > self.restart_cost || Self::is_large(&self.pending)
+        self.has_overflowed || self.waste > self.restart_cost || self.is_large(&self.pending)
     }
 
-    /// Closes all pages. `bounds` must be from the last request.
+    /// Closes all pages but the hot ones. `bounds` must be from the last request.
     pub(crate) fn restart(&mut self, file: &File, bounds: CowBounds) -> io::Result<()> {
         self.collect(file)?;
-        self.log.set_bounds(bounds);
+        let mut writable = std::mem::take(&mut self.open);
+        writable.extend(self.bounds.unused());
+        normalize(&mut writable);
+        for (&offset, shadow) in &self.shadows {
+            if shadow.changes >= HOT_CHANGES && contains(&writable, offset) {
+                self.open.push(offset..offset + PAGE);
+            }
+        }
+        self.hot_pages = self.open.len() as u64;
+        normalize(&mut self.open);
+        self.log.restart(bounds, &self.open);
         self.bounds = bounds;
-        self.open.clear();
         self.has_overflowed = false;
-        self.shadows.retain(|_, shadow| std::mem::take(&mut shadow.is_recent));
+        self.shadows.retain(|_, shadow| shadow.changes > 0);
+        for shadow in self.shadows.values_mut() {
+            shadow.changes /= 2;
+        }
         self.waste = 0;
-        self.restart_cost = COMPARISONS_PER_RESTART;
+        self.restart_cost = COMPARISONS_PER_RESTART + self.hot_pages * COMPARISONS_PER_HOT_PAGE;
         Ok(())
     }
 
@@ -268,7 +297,7 @@ impl ChangeTracker {
         for extent in &changes.cleared {
             for _ in self.shadows.extract_if(extent.clone(), |_, _| true) {}
         }
-        self.may_add_shadows = !Self::is_large(&changes);
+        self.may_add_shadows = !self.is_large(&changes);
         Ok(changes)
     }
 
@@ -335,7 +364,7 @@ impl ChangeTracker {
                 self.waste += 1;
             } else {
                 shadow.may_be_hole = is_zero(content);
-                shadow.is_recent = true;
+                shadow.changes = MAX_CHANGES.min(shadow.changes + 1);
                 encode(Some(&mut shadow.content));
             }
             return;
@@ -343,7 +372,7 @@ impl ChangeTracker {
         encode(None);
         if self.may_add_shadows && self.shadows.len() < MAX_SHADOWS {
             self.shadows
-                .insert(offset, Shadow { content: Box::new(*content), may_be_hole: is_zero(content), is_recent: true });
+                .insert(offset, Shadow { content: Box::new(*content), may_be_hole: is_zero(content), changes: 1 });
         } else if self.may_add_shadows {
             // It is sent again at each checkpoint.
             self.waste += COMPARISONS_PER_FAULT;
@@ -353,7 +382,7 @@ impl ChangeTracker {
 
 impl Drop for ChangeTracker {
     fn drop(&mut self) {
-        self.log.set_bounds(CowBounds::default());
+        self.log.restart(CowBounds::default(), &[]);
     }
 }
 
@@ -386,6 +415,33 @@ mod tests {
         tracker.restart(&file, CowBounds { private: unused_from(2 * CHUNK), ..bounds }).expect("restart");
         assert_eq!(next_pages(&mut tracker).len(), 2, "the pages were open until the restart");
         assert_eq!(next_pages(&mut tracker), []);
+    }
+
+    #[test]
+    fn page_stays_open_while_it_keeps_changing() {
+        let file = memory_file::create().expect("create the memory file");
+        let private = memory_file::UnusedOffsets { start: CHUNK, end: memory_file::OBJECTS };
+        let bounds = CowBounds { private, heap_bytes: CHUNK };
+        let mut tracker = ChangeTracker::start(&file, bounds).expect("start tracking");
+        tracker.log.append(WriteKind::Opened, 0..3 * PAGE);
+        let mut content = 0;
+        let mut closed_after = |changed_pages: &[u64]| {
+            for page in changed_pages {
+                content += 1;
+                tracker.compare(page * PAGE, &[content; PAGE as usize], |_| {});
+            }
+            tracker.restart(&file, bounds).expect("restart");
+            let mut closed = Vec::new();
+            tracker.log.for_each_cold_part(0..3 * PAGE, |part| closed.extend(part.start / PAGE..part.end / PAGE));
+            for page in 0..3 {
+                assert_ne!(closed.contains(&page), contains(&tracker.open, page * PAGE), "both sides agree on {page}");
+            }
+            closed
+        };
+        assert_eq!(closed_after(&[0, 1, 1, 2, 2]), [0]);
+        assert_eq!(closed_after(&[0, 0, 1]), [0, 2], "the workers have not opened the first page again");
+        assert_eq!(closed_after(&[1]), [0, 2]);
+        assert_eq!(closed_after(&[]), [0, 1, 2]);
     }
 
     #[test]

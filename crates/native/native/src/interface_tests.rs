@@ -77,6 +77,7 @@ fn layout_matches_its_reference_file() {
         numbers![file::RUNNER_ADDRESS, file::HEAP_ADDRESS, file::ROOT_ADDRESS],
         numbers![file::OBJECTS, file::HEAP, file::HEAP_BYTES, file::MAILBOX, file::END],
         numbers![file::WRITE_LOG, write_log::FIRST_ENTRY, write_log::MAX_ENTRIES],
+        numbers![write_log::FIRST_HOT, write_log::MAX_HOT_EXTENTS],
         numbers![WriteKind::Opened, WriteKind::Written, WriteKind::Cleared],
         numbers![file::PRESERVED, file::PRESERVED_FLAGS, file::CHUNK],
         numbers![mailbox::MAX_WORKERS, mailbox::MAX_MESSAGE_BYTES, mailbox::MESSAGE_OFFSET, mailbox::WORKER_STATES],

@@ -1,7 +1,8 @@
 //! The log in which the workers record what they write in the memory file, for checkpoints.
 //!
 //! The memory that was in use when tracking last restarted is write-protected. The first write to a page faults, is logged,
-//! and *opens* the page: it stays writable until the next restart, and `change_tracker` examines it at each checkpoint.
+//! and *opens* the page: it stays writable, and `change_tracker` examines it at each checkpoint. A restart closes all pages
+//! but the *hot* ones, which the host process lists here.
 //!
 //! Invariants: only the worker with the token or the lock appends. The host process reads the log only while no worker
 //! runs, and trusts nothing in it.
@@ -19,10 +20,15 @@ const UNUSED_START: usize = 1;
 const UNUSED_END: usize = 2;
 const HEAP_BYTES: usize = 3;
 const COUNT: usize = 4;
+const HOT_COUNT: usize = 5;
 /// Each entry has two words: the start of an extent with the kind in its low bits, and the end.
 pub const FIRST_ENTRY: usize = PAGE as usize / size_of::<u64>();
 pub const MAX_ENTRIES: usize = 1 << 20;
-const LOG_BYTES: usize = (FIRST_ENTRY + 2 * MAX_ENTRIES) * size_of::<u64>();
+/// Each hot extent has two words, its start and its end. They are in ascending order.
+pub const FIRST_HOT: usize = FIRST_ENTRY + 2 * MAX_ENTRIES;
+pub const MAX_HOT_EXTENTS: usize = 1 << 14;
+const ENTRIES_END: usize = FIRST_HOT * size_of::<u64>();
+const LOG_BYTES: usize = (FIRST_HOT + 2 * MAX_HOT_EXTENTS) * size_of::<u64>();
 /// The memory of a longer log is freed after it has been read.
 const RETAINED_ENTRIES: usize = 1 << 14;
 
@@ -65,12 +71,57 @@ impl WriteLog {
         CowBounds { private: UnusedOffsets { start, end }, heap_bytes }
     }
 
-    /// Makes each worker protect `bounds` before it uses the machine again.
-    pub fn set_bounds(&self, bounds: CowBounds) {
+    /// Makes each worker protect `bounds` before it uses the machine again, except for `hot`: at most
+    /// [`MAX_HOT_EXTENTS`] extents of whole pages, in ascending order.
+    pub fn restart(&self, bounds: CowBounds, hot: &[Range<u64>]) {
+        assert!(hot.len() <= MAX_HOT_EXTENTS, "the hot extents fit");
+        for (index, extent) in hot.iter().enumerate() {
+            self.0.wide_word(FIRST_HOT + 2 * index).store(extent.start, Relaxed);
+            self.0.wide_word(FIRST_HOT + 2 * index + 1).store(extent.end, Relaxed);
+        }
+        self.0.wide_word(HOT_COUNT).store(hot.len() as u64, SeqCst);
         self.0.wide_word(UNUSED_START).store(bounds.private.start, SeqCst);
         self.0.wide_word(UNUSED_END).store(bounds.private.end, SeqCst);
         self.0.wide_word(HEAP_BYTES).store(bounds.heap_bytes, SeqCst);
         self.0.wide_word(EPOCH).fetch_add(1, SeqCst);
+    }
+
+    /// Calls `visit` with each part of `extent` that was not hot at the last restart, in ascending order.
+    pub fn for_each_cold_part(&self, extent: Range<u64>, mut visit: impl FnMut(Range<u64>)) {
+        let count = MAX_HOT_EXTENTS.min(self.0.wide_word(HOT_COUNT).load(SeqCst) as usize);
+        let mut start = extent.start;
+        for index in self.first_hot_after(extent.start, count)..count {
+            let hot = self.hot_extent(index);
+            if hot.start >= extent.end {
+                break;
+            }
+            if start < hot.start {
+                visit(start..hot.start);
+            }
+            start = start.max(hot.end);
+        }
+        if start < extent.end {
+            visit(start..extent.end);
+        }
+    }
+
+    fn hot_extent(&self, index: usize) -> Range<u64> {
+        let word = |offset: usize| self.0.wide_word(FIRST_HOT + 2 * index + offset).load(Relaxed);
+        word(0)..word(1)
+    }
+
+    /// Returns the index of the first among `count` hot extents that ends after `offset`, or else `count`.
+    fn first_hot_after(&self, offset: u64, count: usize) -> usize {
+        let mut candidates = 0..count;
+        while !candidates.is_empty() {
+            let middle = candidates.start.midpoint(candidates.end);
+            if self.hot_extent(middle).end <= offset {
+                candidates.start = middle + 1;
+            } else {
+                candidates.end = middle;
+            }
+        }
+        candidates.start
     }
 
     /// Adds an entry for the pages that `extent` touches. A signal handler may call this.
@@ -95,7 +146,7 @@ impl WriteLog {
         let count = self.0.wide_word(COUNT).swap(0, SeqCst) as usize;
         let entries = if count <= MAX_ENTRIES { (0..count).map(|entry| self.entry(entry)).collect() } else { None };
         if count > RETAINED_ENTRIES {
-            memory_file::clear(file, WRITE_LOG + PAGE..WRITE_LOG + LOG_BYTES as u64)?;
+            memory_file::clear(file, WRITE_LOG + PAGE..WRITE_LOG + ENTRIES_END as u64)?;
         }
         Ok(entries)
     }
@@ -119,6 +170,23 @@ impl WriteLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cold_parts_are_exactly_the_pages_that_are_not_hot() {
+        const PAGES: u64 = 12;
+        let file = memory_file::create().expect("create the memory file");
+        let log = WriteLog::open(&file).expect("map the log");
+        let hot = [PAGE..2 * PAGE, 3 * PAGE..6 * PAGE, 9 * PAGE..10 * PAGE];
+        for count in (0..=hot.len()).rev() {
+            log.restart(CowBounds::default(), &hot[..count]);
+            for (start, end) in (0..PAGES).flat_map(|start| (start..PAGES).map(move |end| (start * PAGE, end * PAGE))) {
+                let mut cold = Vec::new();
+                log.for_each_cold_part(start..end, |part| cold.extend(part.step_by(PAGE as usize)));
+                let is_cold = |page: &u64| !hot[..count].iter().any(|extent| extent.contains(page));
+                assert_eq!(cold, Vec::from_iter((start..end).step_by(PAGE as usize).filter(is_cold)));
+            }
+        }
+    }
 
     #[test]
     fn entries_are_whole_pages_and_a_full_log_is_noticed() {

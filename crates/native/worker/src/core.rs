@@ -203,9 +203,9 @@ impl Core {
         self.os.config().cpus
     }
 
-    /// See [`Platform::invalidate_own_mappings`].
-    pub(crate) fn invalidate_own_mappings(&mut self) {
-        self.platform.invalidate_own_mappings();
+    /// See [`Platform::refresh_tracking`].
+    pub(crate) fn refresh_tracking(&mut self) {
+        self.platform.refresh_tracking();
     }
 
     /// See [`Platform::set_workers`].

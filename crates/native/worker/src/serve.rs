@@ -156,7 +156,7 @@ impl Worker {
         let count = self.mailbox.get(Word::Workers) as usize;
         with_machine_heap(|| core.set_workers(self.index, count.min(mailbox::MAX_WORKERS)));
         if has_new_bounds {
-            core.invalidate_own_mappings();
+            with_machine_heap(|| core.refresh_tracking());
         }
         Ok(core)
     }

@@ -53,6 +53,13 @@ pub(crate) fn covers(offset: u64) -> bool {
     untracked().is_some_and(|unused| !unused.contains(offset))
 }
 
+/// Calls `visit` with each part of `extent` that a worker must write-protect after a restart.
+pub(crate) fn for_each_closed_part(extent: Range<u64>, mut visit: impl FnMut(Range<u64>)) {
+    let (Some(log), Some(untracked)) = (LOG.get(), untracked()) else { return };
+    log.for_each_cold_part(extent.start..extent.end.min(untracked.start), &mut visit);
+    log.for_each_cold_part(extent.start.max(untracked.end)..extent.end, &mut visit);
+}
+
 /// Records a change of the machine's state, if tracking is on. A signal handler may call this.
 pub(crate) fn record(kind: WriteKind, extent: Range<u64>) {
     let is_state = !extent.is_empty() && extent.end <= STATE.end;

@@ -12,6 +12,7 @@ use super::copies::CacheCopy;
 use super::{Platform, Region, clip, to_oom};
 use crate::peers;
 use crate::sys::memory::GuestMemory;
+use crate::tracking;
 use crate::unfilled::{Part, Source};
 use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, Split, TaskId, USER_ADDRESSES};
 use pollux_runner_interface::memory_file::PAGE;
@@ -245,6 +246,28 @@ impl Worker {
         Ok(())
     }
 
+    /// Write-protects the pages that a restart of tracking has closed.
+    fn close_pages(&mut self) -> Result<(), OutOfMemory> {
+        let mut closed = Vec::new();
+        for (range, mapping) in self.mappings.overlapping(USER_ADDRESSES) {
+            if !mapping.protection.write {
+                continue;
+            }
+            let protection = Protection { write: false, ..mapping.protection };
+            tracking::for_each_closed_part(mapping.offset..mapping.offset + (range.end - range.start), |part| {
+                let start = range.start + (part.start - mapping.offset);
+                let wanted = Mapping { offset: part.start, protection, ..*mapping };
+                closed.push((start..start + (part.end - part.start), wanted));
+            });
+        }
+        for (range, wanted) in closed {
+            self.set(range.clone(), wanted, false)?;
+            // The host has merged its mappings too.
+            self.mappings.merge(range, |range, first, second| first.skip_bytes(range.end - range.start) == *second);
+        }
+        Ok(())
+    }
+
     /// Makes `bounds` show `wanted`, which is in ascending order, and nothing else.
     fn set_all(&mut self, bounds: Range<u64>, wanted: Vec<(Range<u64>, Mapping)>) -> Result<(), OutOfMemory> {
         let is_needed = wanted.len() <= MAX_EAGER_MAPPINGS;
@@ -385,9 +408,14 @@ impl Platform {
         Some(index)
     }
 
-    /// Makes this process check all its mappings before it runs guest code again.
-    pub(crate) fn invalidate_own_mappings(&mut self) {
-        self.workers.holder_mut().is_stale = true;
+    /// Applies a restart or the end of tracking to this process's mappings.
+    pub(crate) fn refresh_tracking(&mut self) {
+        let worker = self.workers.holder_mut();
+        if tracking::untracked().is_some() {
+            worker.close_pages().expect("write-protect the closed pages");
+        } else {
+            worker.is_stale = true;
+        }
     }
 
     /// Returns whether this process's mapping of `addr` may be out of date.

@@ -250,22 +250,31 @@ fn protect_all() -> bool {
     set_writable(HEAP.start..protected_end(), false)
 }
 
-/// Makes the part that `end` bounds `bytes` long, and write-protects both parts again.
+/// Makes the part that `end` bounds `bytes` long, and lets this process write what neither part covers any more.
 fn set_protected_bytes(end: &AtomicUsize, bytes: u64) {
     let previous_end = protected_end();
     end.store(if bytes == 0 { 0 } else { HEAP.start + bytes.min(HEAP_BYTES) as usize }, Ordering::SeqCst);
-    let is_changed = protect_all() && set_writable(protected_end().max(HEAP.start)..previous_end, true);
-    assert!(is_changed, "cannot change the protection of the heap");
+    let uncovered = protected_end().max(HEAP.start)..previous_end;
+    let is_writable = set_writable(uncovered.clone(), true) || (protect_all() && set_writable(uncovered, true));
+    assert!(is_writable, "cannot change the protection of the heap");
 }
 
 /// Starts or ends copy-on-write for a snapshot in this process. Each worker must do so before it uses the heap again.
 pub(crate) fn set_copy_on_write(is_enabled: bool) {
     set_protected_bytes(&SNAPSHOT_END, if is_enabled { high_water_mark() } else { 0 });
+    assert!(protect_all(), "cannot protect the heap");
 }
 
-/// Likewise restarts or ends the logging of writes to the first `bytes`.
+/// Likewise restarts or ends the logging of writes to the first `bytes`. Hot pages stay as they are.
 pub(crate) fn set_tracked_bytes(bytes: u64) {
     set_protected_bytes(&TRACKED_END, bytes);
+    let address = |offset: u64| HEAP.start + (offset - memory_file::HEAP) as usize;
+    let mut is_protected = true;
+    tracking::for_each_closed_part(memory_file::HEAP..memory_file::HEAP + bytes.min(HEAP_BYTES), |part| {
+        is_protected &= set_writable(address(part.start)..address(part.end), false);
+    });
+    // At the host's limit of mappings, protecting everything merges them again.
+    assert!(is_protected || protect_all(), "cannot protect the heap");
 }
 
 /// Saves the chunk at `start` for the snapshot, unless some worker has or the snapshot lacks it.
