@@ -60,11 +60,9 @@ pub(crate) struct CheckpointBuilder {
     /// When the guest was paused for the capture in progress, and when the last capture ended.
     capture_started_at: Option<HostTime>,
     pub(crate) captured_at: HostTime,
-    /// For how long that capture has paused the guest.
-    pub(crate) last_pause: Duration,
     /// When the checkpoint in flight began.
     pub(crate) began_at: Option<HostTime>,
-    /// Whether the next checkpoint waits for further frames. Only a native workload with several CPUs uses it.
+    /// Whether the next checkpoint waits for further responses. Only a native workload uses it.
     pub(crate) group: GroupCommit,
     /// Parts that have been read but not sent.
     parts: VecDeque<(Recipients, CheckpointPart)>,
@@ -323,8 +321,9 @@ impl<M: Replayable> PrimaryLoop<M> {
         if !has_more {
             self.checkpoints.capture_started_at = None;
             self.checkpoints.captured_at = io.now();
-            self.checkpoints.last_pause = self.checkpoints.captured_at.since(started_at);
-            self.checkpoints.pauses.add_sample(self.checkpoints.last_pause);
+            let pause = self.checkpoints.captured_at.since(started_at);
+            self.checkpoints.pauses.add_sample(pause);
+            self.checkpoints.group.handle_resume(self.checkpoints.captured_at, pause);
         }
         has_more
     }

@@ -1,11 +1,16 @@
 //! Decides whether a checkpoint waits for further responses, as a database's commit waits for further transactions.
 //!
-//! Clients that wait for each response form two groups: one is in the checkpoint in flight, and the other waits for the
-//! next. Each request then takes two checkpoints. If the next checkpoint waits until the first group has sent its requests
-//! again, the groups merge, and each request takes one. A wait *fails* if it gains no frame, as with a single client, or
-//! if many frames still arise during its checkpoint, as with open-loop clients. Failures make waits exponentially rarer.
+//! The first response would start a checkpoint while the guest still has the other clients' requests. Each response would
+//! then cost one pause, however many clients there are. A busy guest therefore runs for a multiple of its last pause first.
 //!
-//! Invariant: a wait ends at most [`MAX_WAIT`] after the previous checkpoint, and never outlasts that one's duration.
+//! A guest with several CPUs also waits for frames. Clients that wait for each response form two groups: one is in the
+//! checkpoint in flight, and the other waits for the next. Each request then takes two checkpoints. If the next checkpoint
+//! waits until the first group has sent its requests again, the groups merge, and each request takes one. A wait *fails* if
+//! it gains no frame, as with a single client, or if many frames still arise during its checkpoint, as with open-loop
+//! clients. Failures make waits exponentially rarer.
+//!
+//! Invariant: a wait for frames ends at most [`MAX_WAIT`] after the previous checkpoint, and never outlasts that one's
+//! duration. A wait for a busy guest ends at most [`MAX_BUSY_WAIT`] after the previous pause.
 //!
 //! Source: DeWitt et al., "Implementation Techniques for Main Memory Database Systems" (1984), 5.2.
 
@@ -13,6 +18,9 @@ use core::time::Duration;
 use pollux_protocol::HostTime;
 
 const MAX_WAIT: Duration = Duration::from_millis(8);
+/// A busy guest runs for this multiple of its last pause before the next one, up to a limit.
+const BUSY_FACTOR: u32 = 3;
+const MAX_BUSY_WAIT: Duration = Duration::from_millis(50);
 /// Fewer frames are usually the response and the acknowledgement for one client.
 const MIN_GROUP_FRAMES: usize = 3;
 /// A wait has failed if the frames that arise during its checkpoint exceed this fraction of those in it.
@@ -43,6 +51,8 @@ pub(crate) struct GroupCommit {
     /// Rises with each wait that fails, and falls with each that succeeds.
     failures: u32,
     checkpoints_to_skip: u32,
+    /// See [`BUSY_FACTOR`].
+    busy_wait_end: HostTime,
 }
 
 impl GroupCommit {
@@ -64,6 +74,11 @@ impl GroupCommit {
     /// Records that a checkpoint has begun.
     pub(crate) fn handle_begin(&mut self) {
         self.carried_frames = core::mem::take(&mut self.waiting_frames);
+    }
+
+    /// Records that the guest continues after a checkpoint's `pause`.
+    pub(crate) fn handle_resume(&mut self, now: HostTime, pause: Duration) {
+        self.busy_wait_end = now.after((pause * BUSY_FACTOR).min(MAX_BUSY_WAIT));
     }
 
     /// Records that the backups have acknowledged a checkpoint, `duration` after it began.
@@ -98,6 +113,11 @@ impl GroupCommit {
     pub(crate) fn wait_end(&self) -> Option<HostTime> {
         let wait = self.wait.filter(|wait| self.waiting_frames < wait.frames)?;
         Some(wait.deadline.min(wait.active_at.after(wait.max_gap)))
+    }
+
+    /// The same while the guest has work.
+    pub(crate) fn busy_wait_end(&self) -> HostTime {
+        self.busy_wait_end.max(self.wait_end().unwrap_or_default())
     }
 }
 

@@ -26,9 +26,6 @@ const JOIN_BUFFER_TIME: Duration = Duration::from_secs(120);
 /// While no output waits, a native workload runs for this multiple of the time that its last checkpoint took, up to a limit.
 const INTERVAL_FACTOR: u32 = 8;
 const MAX_ADAPTED_INTERVAL: Duration = Duration::from_secs(10);
-/// A busy native workload runs for this multiple of its last pause before the next one, up to a limit.
-const BUSY_FACTOR: u32 = 3;
-const MAX_BUSY_DELAY: Duration = Duration::from_millis(50);
 
 impl<M: Replayable> PrimaryLoop<M> {
     /// Returns whether the guest must pause for its backups. If it dirtied memory faster than the link carries it, each
@@ -83,17 +80,14 @@ impl<M: Replayable> PrimaryLoop<M> {
         }
     }
 
-    /// Returns the time before which a checkpoint that is due does not begin.
-    ///
-    /// The first response would otherwise start it, while the guest still has the other clients' requests. Each response
-    /// would then cost one pause, however many clients there are.
+    /// Returns the time before which a checkpoint that is due does not begin. See [`crate::group_commit`].
     pub(crate) fn checkpoint_delay_end(&self) -> Option<HostTime> {
-        let group_end = self.checkpoints.group.wait_end();
-        if !self.protocol.is_speculating() || self.machine.preemption().is_none() || self.is_guest_idle() {
-            return group_end;
+        let is_native = self.machine.preemption().is_some();
+        if is_native && self.protocol.is_speculating() && !self.is_guest_idle() {
+            Some(self.checkpoints.group.busy_wait_end())
+        } else {
+            self.checkpoints.group.wait_end()
         }
-        let run_time = (self.checkpoints.last_pause * BUSY_FACTOR).min(MAX_BUSY_DELAY);
-        group_end.max(Some(self.checkpoints.captured_at.after(run_time)))
     }
 
     /// Makes the next run return at [`Self::checkpoint_delay_end`].
