@@ -59,6 +59,8 @@ enum Command {
     Compare(comparison::CompareArgs),
     /// Plot the throughput of PostgreSQL against the number of clients, on several builds; needs root (sweep.json, sweep.svg)
     Sweep(comparison::SweepArgs),
+    /// Compare the speed at which a backup replays a log with that at which a primary has written it; needs root (replay.json)
+    Replay(comparison::ReplayArgs),
     /// Count the syscalls, context switches, page faults, allocations and log bytes of a protected request; needs root (request-counts.json)
     Counts(comparison::CountsArgs),
     /// Compare the volume of an unprotected and of a protected workload with the host's file system (volume.json)
@@ -145,6 +147,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Book(args) => comparison::measure_book(args, out),
         Command::Compare(args) => comparison::compare(args, out),
         Command::Sweep(args) => comparison::sweep(args, out),
+        Command::Replay(args) => comparison::measure_replay(args, out),
         Command::Counts(args) => comparison::count(args, out),
         Command::Volume(args) => volume::run(args, out),
         Command::Scaling(args) => scaling::run(args, out),

@@ -102,11 +102,15 @@ impl Workload {
         if !self.is_protected {
             return Ok(());
         }
-        let time_ns = |side| anyhow::Ok(self.status(side)?.machine.time_ns);
         // A replica updates its status ten times a second.
         std::thread::sleep(Duration::from_millis(200));
-        let end_ns = time_ns(Side::Primary)?;
-        wait_until(timeout, || Ok((time_ns(Side::Backup)? >= end_ns).then_some(()))).context("the backup lags")
+        self.wait_for_backup_time(self.status(Side::Primary)?.machine.time_ns, timeout)
+    }
+
+    /// Waits until the guest's clock on the backup has reached `time_ns`.
+    pub fn wait_for_backup_time(&self, time_ns: u64, timeout: Duration) -> Result<()> {
+        let has_reached = || Ok((self.status(Side::Backup)?.machine.time_ns >= time_ns).then_some(()));
+        wait_until(timeout, has_reached).context("the backup lags")
     }
 
     /// Where clients reach a published port of the primary's host.

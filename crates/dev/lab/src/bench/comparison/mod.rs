@@ -15,6 +15,7 @@ mod interleave;
 mod load;
 mod model;
 mod ratio;
+mod replay;
 mod roots;
 mod rows;
 mod server;
@@ -24,6 +25,7 @@ mod system;
 pub use book::{BookArgs, measure_book};
 pub use compare::{CompareArgs, compare};
 pub use counts::{CountsArgs, count};
+pub use replay::{ReplayArgs, measure_replay};
 pub use sweep::{SweepArgs, sweep};
 
 use super::results::median;

@@ -21,6 +21,7 @@ use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -292,12 +293,42 @@ impl Server {
         }
     }
 
+    fn workload(&mut self) -> Result<&mut Workload> {
+        match &mut self.instance {
+            Instance::Pollux { workload, .. } => Ok(workload),
+            Instance::Containers(_) => anyhow::bail!("a program on Linux has no backup"),
+        }
+    }
+
     /// Adds a backup, and waits until it protects the primary.
     pub fn protect(&mut self) -> Result<()> {
-        let Instance::Pollux { workload, .. } = &mut self.instance else {
-            anyhow::bail!("cannot protect a program on Linux")
-        };
-        workload.set_protected(true)
+        self.workload()?.set_protected(true)
+    }
+
+    /// Gives `cpus` to the second host, and replaces the backup, which reads its CPUs when it starts.
+    pub fn move_backup(&mut self, cpus: &[usize]) -> Result<()> {
+        self.workload()?.set_protected(false)?;
+        for pid in self.backup_group.processes()? {
+            let mut taskset = Command::new("taskset");
+            taskset.args(["--all-tasks", "--pid"]).args(&taskset_prefix(cpus)[1..]).arg(pid.to_string());
+            // The command fails if a thread exits meanwhile, or the whole process, as the old backup does.
+            wait_until(GROUP_EXIT_TIMEOUT, || {
+                let is_done = output_of(&mut taskset).is_ok() || !self.backup_group.processes()?.contains(&pid);
+                Ok(is_done.then_some(()))
+            })
+            .with_context(|| format!("cannot change the CPUs of the process {pid}"))?;
+        }
+        self.protect()
+    }
+
+    /// Runs `pollux protect` with `flags`.
+    pub fn set_strategy(&mut self, flags: &[&str]) -> Result<()> {
+        self.workload()?.protect(&Vec::from_iter(flags.iter().map(|flag| flag.to_string())))
+    }
+
+    /// See [`Workload::wait_for_backup_time`].
+    pub fn wait_for_backup_time(&mut self, time_ns: u64, timeout: Duration) -> Result<()> {
+        self.workload()?.wait_for_backup_time(time_ns, timeout)
     }
 
     /// Fails if the server has exited, or has lost its backup.
