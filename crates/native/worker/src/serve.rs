@@ -189,11 +189,14 @@ impl Worker {
                     let next = with_machine_heap(|| core.next_worker());
                     let next_run = core.next_run();
                     let report = core.report(reason);
-                    let Some(options) = next_run.filter(|_| self.queue_report(&report)) else {
+                    if let Some(options) = next_run
+                        && self.queue_report(&report)
+                    {
+                        drop(report);
+                        self.start_next_run(core, options, reason)?;
+                    } else {
                         return Ok(Release::Respond(GuestResponse::Ran(report), next));
-                    };
-                    drop(report);
-                    self.start_next_run(core, options, reason)?;
+                    }
                 }
             }
         }
