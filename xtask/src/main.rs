@@ -31,7 +31,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   book    build the documentation in target/book, and check its links
   package [image]
           build a Debian package, a tarball, the container image and the chart in target/package, or only the image
-  tables  regenerate the limits and the tables of measurements in docs/
+  tables  regenerate the limits, and the tables and the chart of measurements in docs/
   release-formats
           freeze the stable formats and names of this version, before it is tagged
   hot-functions

@@ -22,6 +22,7 @@ mod paths;
 mod purity;
 mod schemas;
 mod source;
+mod speed_chart;
 mod statements;
 mod tables;
 mod test_modules;

@@ -1,9 +1,10 @@
 //! Rule: the generated tables of the documentation match their sources. `cargo xtask tables` rewrites them.
 //!
 //! `docs/data/NAME.md` is generated from `docs/data/NAME.json`, and the values of the limits page from the constants.
+//! The README's chart is generated from `docs/data/release.json`.
 
 use super::tree::Tree;
-use super::{Problems, Source, limits};
+use super::{Problems, Source, limits, speed_chart};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
@@ -14,6 +15,9 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
     for (name, table) in [
         ("native", native_table as fn(&Value) -> Option<String>),
         ("release", native_table),
+        ("spare-core", native_table),
+        ("sweep", native_table),
+        ("replay", native_table),
         ("distance", native_table),
         ("cpus", native_table),
         ("volume", native_table),
@@ -21,12 +25,17 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
         ("vm", vm_table),
         ("soak", crate::soak::table),
     ] {
-        let path = format!("docs/data/{name}.json");
-        let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
-        let table = data.and_then(|data| table(&data)).with_context(|| format!("cannot parse {path}"))?;
-        files.push((format!("docs/data/{name}.md"), table));
+        files.push((format!("docs/data/{name}.md"), render(tree, name, table)?));
     }
+    files.push(("docs/speed.svg".into(), render(tree, "release", speed_chart::draw)?));
     Ok(files)
+}
+
+/// Applies `format` to `docs/data/NAME.json`.
+fn render(tree: &Tree, name: &str, format: fn(&Value) -> Option<String>) -> Result<String> {
+    let path = format!("docs/data/{name}.json");
+    let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
+    data.and_then(|data| format(&data)).with_context(|| format!("cannot parse {path}"))
 }
 
 /// Finds generated files that differ from the committed ones.

@@ -4,7 +4,6 @@
 //! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
 mod book;
-mod chart;
 mod compare;
 mod container;
 mod counters;
@@ -87,8 +86,7 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &E
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
 }
 
-/// Measures the selected rows, prints the tables and writes `native.json` and `native.svg`. Returns false if a
-/// measurement failed.
+/// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let mut selected = rows::select(&args.only);
     if args.only.is_empty() {
@@ -132,10 +130,10 @@ fn measure_rows(selected: &[&Row], args: &ComparisonArgs, environment: &Environm
         "file_system": environment.file_system,
         "load_before_1_5_15_min": load_before,
         "samples": results.iter().map(|(row, cells)| (row.name, cells)).collect::<BTreeMap<_, _>>(),
+        "speeds": chart_data(&results),
         "table": table,
     });
     write_json(path, &data)?;
-    chart::draw(&results, &path.with_extension("svg"))?;
     Ok(succeeded)
 }
 
@@ -161,6 +159,16 @@ fn median_of_some(cells: &Cells, system: System, field: impl Fn(&Sample) -> Opti
 fn speeds(cells: &Cells, system: System) -> Vec<f64> {
     let [own, kernel] = [system, System::Linux].map(|system| cells.get(&system).into_iter().flatten());
     own.zip(kernel).map(|(sample, kernel)| sample.value / kernel.value).collect()
+}
+
+/// Returns the title and the [`speeds`] of each row that has them, from which `cargo xtask tables` draws a chart.
+fn chart_data(results: &[(&Row, Cells)]) -> Vec<serde_json::Value> {
+    let mut data = Vec::new();
+    for (row, cells) in results.iter().filter(|(row, _)| row.is_speed()) {
+        let systems = BTreeMap::from_iter(cells.keys().map(|system| (system, speeds(cells, *system))));
+        data.push(json!({ "title": row.title, "systems": systems }));
+    }
+    data
 }
 
 /// Formats a system's value: if the row is a speed, as the median fraction of the kernel's in the same round.
