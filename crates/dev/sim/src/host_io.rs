@@ -329,7 +329,7 @@ impl HostIo for SimIo<'_> {
         host.peer = Some(primary);
         host.lease_checker = LeaseChecker::new(self.sim.plan.failure_timeout_ns, now);
         host.history.claimed_as_backup = false;
-        self.sim.checks.digests.handle_follow(self.host_id, primary, &successor.identity.holder);
+        self.sim.checks.digests.handle_follow(self.host_id, primary, &successor.identity.holder, generation);
         self.sim.checks.outputs.handle_join(self.host_id, self.host_id, host.trace.clone());
         true
     }
@@ -345,6 +345,10 @@ impl HostIo for SimIo<'_> {
 
     fn report_event(&mut self, event: ReplicaEvent) {
         self.sim.stats.kept_backups += u64::from(matches!(event, ReplicaEvent::KeptBackups(_)));
+        if let ReplicaEvent::ClaimWon(generation) = event {
+            let holder = self.sim.hosts[self.host_id].process_id(self.host_id).name();
+            self.sim.checks.digests.handle_win(&holder, generation);
+        }
         let at = self.now_ns();
         if let Err(failure) = self.sim.checks.replay.handle_event(at, &event) {
             self.failure.get_or_insert(failure);

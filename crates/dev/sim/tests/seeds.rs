@@ -219,3 +219,9 @@ fn execution_and_disk_backlog_together_keep_the_bound_on_replay() {
         assert_eq!(report.stats.bounded_replays, 1, "{plan}");
     }
 }
+
+#[test]
+fn paused_follower_is_compared_with_the_offer_that_it_has_accepted() {
+    let plan = Plan::from_seed(777_108, None, None).with_only_faults(&[1, 2, 3, 5, 6, 10, 13, 15]);
+    assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
+}

@@ -3,7 +3,7 @@
 
 use super::Failure;
 use crate::fault::HostId;
-use pollux_types::{Digest, Icount};
+use pollux_types::{Digest, Generation, Icount};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,6 +17,8 @@ pub(crate) struct DigestChecker {
     earlier_primaries: BTreeMap<HostId, Vec<(Icount, u64)>>,
     /// The digests of each process at its last offer of an exchange, by its name.
     offers: BTreeMap<String, Vec<(Icount, u64)>>,
+    /// The offer that has led to each generation. A paused follower may need it after a later offer of that process.
+    won_offers: BTreeMap<Generation, Vec<(Icount, u64)>>,
     uses_checkpoints: bool,
     pub(crate) compared: usize,
 }
@@ -76,9 +78,17 @@ impl DigestChecker {
         self.offers.insert(holder.into(), self.digests_by_host.get(&host).cloned().unwrap_or_default());
     }
 
+    /// Records that the process `holder` has learnt that it holds `generation`.
+    pub(crate) fn handle_win(&mut self, holder: &str, generation: Generation) {
+        if let Some(offer) = self.offers.get(holder) {
+            self.won_offers.insert(generation, offer.clone());
+        }
+    }
+
     /// Makes `host` continue the digests of its successor, which may have skipped others than `host`.
-    pub(crate) fn handle_follow(&mut self, host: HostId, successor: HostId, holder: &str) {
-        self.digests_by_host.insert(host, self.offers.get(holder).cloned().unwrap_or_default());
+    pub(crate) fn handle_follow(&mut self, host: HostId, successor: HostId, holder: &str, generation: Generation) {
+        let offer = self.won_offers.get(&generation).or(self.offers.get(holder));
+        self.digests_by_host.insert(host, offer.cloned().unwrap_or_default());
         self.earlier_primaries.remove(&host);
         self.sources.insert(host, successor);
     }
