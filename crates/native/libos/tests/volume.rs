@@ -626,3 +626,25 @@ fn corrupt_volume_stops_machine_with_error() {
         machine.console
     );
 }
+
+#[test]
+fn copy_is_complete_when_it_evicts_its_own_last_page() {
+    const COPY_FILE_RANGE: u64 = 326;
+    const CACHE_PAGES: u64 = 1024;
+    const LEN: u64 = 65536;
+    let configure = |config: &mut LibosConfig| config.max_memory = 4 * CACHE_PAGES * 4096;
+    let mut machine = Machine::start_with(Disk::new(new_image(8 << 20), 1), drive::root_image(), configure);
+    let [source, target, filler] = ["/data/a", "/data/b", "/data/c"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
+    let data = machine.copy_to_guest(1, &[1; 4096]);
+    assert_eq!(machine.syscall(FTRUNCATE, &[source, LEN]), 0);
+
+    // The page in which the copy ends becomes the oldest of a full cache.
+    assert_eq!(machine.syscall(PWRITE, &[target, data, 4096, LEN]), 4096);
+    for page in 1..CACHE_PAGES {
+        assert_eq!(machine.syscall(PWRITE, &[filler, data, 4096, page * 4096]), 4096);
+    }
+    assert_eq!(machine.syscall(SYNC, &[]), 0);
+
+    let offset = machine.copy_to_guest(2, &100u64.to_le_bytes());
+    assert_eq!(machine.syscall(COPY_FILE_RANGE, &[source, 0, target, offset, LEN, 0]), LEN as i64);
+}

@@ -12,7 +12,7 @@ use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, Syscall
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{O_APPEND, O_DIRECT};
+use linux_raw_sys::general::{O_APPEND, O_DIRECT, RLIMIT_FSIZE};
 
 abi_flags! {
     struct SpliceFlags: general { SPLICE_F_MOVE SPLICE_F_NONBLOCK SPLICE_F_MORE SPLICE_F_GIFT }
@@ -231,8 +231,7 @@ impl SyscallContext<'_> {
                 Ok((read, written)) => {
                     self.advance(source, written);
                     done += written;
-                    // A regular file has reached a limit. Another write would raise `SIGXFSZ`.
-                    if written < read as u64 && !waits_for_all {
+                    if written < read as u64 && !waits_for_all && !self.accepts_rest(target) {
                         break;
                     }
                 }
@@ -245,6 +244,12 @@ impl SyscallContext<'_> {
             }
         }
         Ok(done)
+    }
+
+    /// Returns whether a copy continues after `target` has taken only a part. A file on a volume does that when it must
+    /// read a page first. At the limit on a file's size, another write would raise `SIGXFSZ`.
+    fn accepts_rest(&mut self, target: &Transfer) -> bool {
+        matches!(target.kind, FileKind::File(_)) && target.offset < self.process().limits.soft(RLIMIT_FSIZE)
     }
 
     /// Copies data from a pipe or stream socket without consuming it.
