@@ -257,6 +257,7 @@ impl<S: Store> Daemon<S> {
         self.fetch_files();
         self.scrub_boot_files();
         self.fall_back_after_divergence()?;
+        self.log_adapted_strategies()?;
         self.log_findings()?;
         self.log_limits()
     }

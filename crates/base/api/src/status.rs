@@ -386,6 +386,9 @@ pub struct ReplicaStatus {
     #[schema(value_type = Vec<String>)]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
+    /// Whether `remus` replaces `strategy` for now, because a thread computes and a replay cannot preempt it.
+    #[serde(default)]
+    pub uses_temporary_remus: bool,
     /// Why this replica could not write a claim to the store now. It checks that every few seconds.
     pub store_fault: Option<StoreFault>,
     /// Whether an operator has paused the guest.

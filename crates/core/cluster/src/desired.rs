@@ -451,6 +451,8 @@ pub enum EventKind {
     BackupLost,
     /// Backups have diverged repeatedly, so the workload now uses a strategy that needs no determinism.
     FellBack,
+    /// A workload has changed to `remus` for a computation, or back to its own strategy afterwards.
+    StrategyAdapted,
     Protected,
     Unprotected,
     /// The guest has exited on its own.

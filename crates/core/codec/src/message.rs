@@ -321,6 +321,7 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::FOLLOW => "Follow",
         kind::FOLLOWING => "Following",
         kind::DISK_LATENCY => "DiskLatency",
+        kind::COMPUTING => "Computing",
         kind::PREPARE_TAKEOVER => "PrepareTakeover",
         kind::TAKEOVER_PREPARED => "TakeoverPrepared",
         kind::ATTACH => "Attach",

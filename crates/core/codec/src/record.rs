@@ -51,6 +51,7 @@ mod tag {
     pub(super) const REMUS: u8 = 21;
     pub(super) const CONTROL_EVENT: u8 = 22;
     pub(super) const FRAMES: u8 = 23;
+    pub(super) const TEMPORARY_REMUS: u8 = 24;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -196,6 +197,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
         RecordBody::Control(Control::Checkpoints(_)) => tag::CHECKPOINTS,
         RecordBody::Control(Control::Remus { .. }) => tag::REMUS,
+        RecordBody::Control(Control::TemporaryRemus) => tag::TEMPORARY_REMUS,
         RecordBody::Digest(_) => tag::DIGEST,
         RecordBody::OutputHash(_) => tag::OUTPUT_HASH,
         RecordBody::WallClock { .. } => tag::WALL_CLOCK,
@@ -204,7 +206,8 @@ const fn tag_of(body: &RecordBody) -> u8 {
 
 fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
     match body {
-        RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(Control::Stop) => {}
+        RecordBody::OutputBarrier | RecordBody::Progress => {}
+        RecordBody::Control(Control::Stop | Control::TemporaryRemus) => {}
         RecordBody::DiskDoneWithoutData { slot, request, status: _ } => {
             out.push(*slot);
             varint::put(out, *request);
@@ -345,6 +348,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
         tag::REMUS => {
             RecordBody::Control(Control::Remus { every_ms: NonZeroU32::new(cursor.varint()?.try_into().ok()?)? })
         }
+        tag::TEMPORARY_REMUS => RecordBody::Control(Control::TemporaryRemus),
         tag::OUTPUT_HASH => RecordBody::OutputHash(OutputHash { count: cursor.varint()?, hash: cursor.u64()? }),
         tag::WALL_CLOCK => RecordBody::WallClock { ns: cursor.u64()? },
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),

@@ -24,7 +24,7 @@ mod restore;
 
 pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
-pub use machine::{Machine, Preempt, StopReason};
+pub use machine::{ComputationTimes, Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
 pub use pages::{LINE_BYTES, PageChange, PageEncoder, encode_page};
 pub use pipeline::{AppliedInput, Pipeline};

@@ -8,6 +8,7 @@
 
 use crate::Pipeline;
 use alloc::vec::Vec;
+use core::time::Duration;
 use pollux_types::{ConsoleId, Icount, Input, Output, SlotId, VirtTime};
 
 /// Why [`Machine::run`] returned.
@@ -89,8 +90,25 @@ pub trait Machine {
     }
 }
 
+/// How long the threads of a machine have run without a step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ComputationTimes {
+    /// The CPU time that the running thread has used since its last step.
+    pub current: Duration,
+    /// The sum of such times, without the first milliseconds of each.
+    pub total: Duration,
+    /// For how long other work, or a backup, has waited because a preemption had to be logged. Short waits do not count.
+    pub delay: Duration,
+}
+
 /// A machine whose steps can take unbounded time.
 pub trait Preempt {
+    /// Returns the times as of the last run.
+    fn computation_times(&self) -> ComputationTimes;
+
+    /// Returns about how large a checkpoint with the whole state is, in bytes. This may cost a syscall.
+    fn state_bytes(&self) -> u64;
+
     /// Returns whether [`Machine::run`] would return [`StopReason::Idle`] at once.
     fn is_idle(&self) -> bool {
         false
@@ -104,7 +122,7 @@ pub trait Preempt {
     fn follow_host_clock(&mut self, time: VirtTime);
 
     /// Makes the next [`Machine::run`] of a free-running machine return after about `timeout`, if nothing happens before.
-    fn limit_wait(&mut self, _timeout: core::time::Duration) {}
+    fn limit_wait(&mut self, _timeout: Duration) {}
 
     /// Returns whether a thread other than the running one is between two steps. A state digest leaves such a thread
     /// out, but a snapshot must wait until [`Preempt::interrupt`] with `force` has preempted it.

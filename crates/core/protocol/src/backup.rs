@@ -26,11 +26,14 @@
 mod checkpoints;
 mod exchange;
 mod joining;
+mod long_step;
 mod retention;
 mod status;
 
 pub use self::checkpoints::Checkpoint;
 use self::checkpoints::IncomingCheckpoints;
+pub use self::long_step::EndlessStep;
+use self::long_step::LongStep;
 use crate::claim::{ClaimOutcome, PendingClaim};
 use crate::exchange::Successor;
 use crate::failure_detector::FailureDetector;
@@ -154,6 +157,7 @@ pub struct Backup {
     successor: Option<Successor>,
     detector: FailureDetector,
     stall_detector: StallDetector<(Lsn, u64)>,
+    long_step: LongStep,
     /// Earliest time at which this replica may take over.
     takeover_not_before: HostTime,
     /// Whether this host can reach the network on which the workload serves clients (the service network).
@@ -196,6 +200,7 @@ impl Backup {
             followers: Vec::new(),
             successor: None,
             stall_detector,
+            long_step: LongStep::default(),
             takeover_not_before: HostTime(0),
             has_network: true,
             is_disk_stalled: false,
@@ -239,6 +244,7 @@ impl Backup {
                 | Message::Network { .. }
                 | Message::CheckpointAck { .. }
                 | Message::DiskLatency { .. }
+                | Message::Computing { .. }
                 | Message::ExchangeRequest { .. }
                 | Message::ExchangeOffer { .. }
                 | Message::Follow { .. }
@@ -345,7 +351,8 @@ impl Backup {
             State::Joining | State::Backup => {
                 let has_records = !self.log.is_empty() && self.should_execute() && !self.checkpoints.is_installing;
                 let has_work = has_records || self.awaited_completion.is_some();
-                let position = has_work.then_some((self.confirmed_lsn(), self.icount.0)).or(self.awaited_install());
+                let progress = self.icount.0.wrapping_add(self.long_step.reports);
+                let position = has_work.then_some((self.confirmed_lsn(), progress)).or(self.awaited_install());
                 let stalled = self.stall_detector.check(now, position);
                 if stalled {
                     self.transition(Trigger::Stalled);
@@ -603,6 +610,9 @@ impl Backup {
     /// Records the machine's current icount and virtual time.
     pub fn handle_executed(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         self.has_unreported_progress |= icount > self.icount || time > self.time;
+        if icount != self.icount {
+            self.long_step.begin(self.time);
+        }
         self.icount = icount;
         self.time = time;
         if self.accepts_records() && self.has_unreported_progress && now >= self.next_ack_at() {

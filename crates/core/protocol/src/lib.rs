@@ -39,7 +39,7 @@ pub mod strategy;
 mod timer;
 mod types;
 
-pub use backup::{Backup, BackupCommand, Checkpoint};
+pub use backup::{Backup, BackupCommand, Checkpoint, EndlessStep};
 pub use exchange::{LinkedBackup, Successor};
 pub use hold_stats::{HoldStats, HoldSummary};
 pub use output_gate::OutputGate;

@@ -66,6 +66,8 @@ pub(crate) struct Peer {
     parts_queued: u64,
     parts_acked: u64,
     unacked_part_sizes: VecDeque<u64>,
+    /// Total number of `Computing` messages from the backup.
+    computing_reports: u64,
     /// Whether the backup last reported that it can reach the clients' network.
     pub(crate) has_network: bool,
     pub(crate) retention: Retention,
@@ -84,8 +86,8 @@ pub(crate) struct Peer {
     /// Watches execution progress while records are pending. Received records do not count as progress,
     /// because heartbeats are records too.
     execution_stall: StallDetector<(Lsn, Icount, u64)>,
-    /// Watches a full send window. Acknowledged checkpoint parts count as progress, because the checkpoint
-    /// frees the window.
+    /// Watches a full send window. Acknowledged checkpoint parts and a long step count as progress, because the window
+    /// is freed after them.
     window_stall: StallDetector<u64>,
 }
 
@@ -107,6 +109,7 @@ impl Peer {
             parts_queued: 0,
             parts_acked: 0,
             unacked_part_sizes: VecDeque::new(),
+            computing_reports: 0,
             has_network: true,
             retention: Retention::None,
             was_retained: false,
@@ -142,6 +145,11 @@ impl Peer {
         self.icount = self.icount.max(icount);
         self.time = self.time.max(time);
         self.buffered_bytes = buffered_bytes;
+    }
+
+    /// Records that the backup is working on a long step. The backup itself bounds how long that may last.
+    pub(crate) fn handle_computing(&mut self) {
+        self.computing_reports += 1;
     }
 
     /// Handles an acknowledgement. Returns false if it refers to records that the backup cannot have; the
@@ -215,8 +223,9 @@ impl Peer {
     /// installs a checkpoint.
     pub(crate) fn check_stalled(&mut self, now: HostTime, window_bytes: u64, backup_executes: bool) -> bool {
         let has_work = if backup_executes { !self.unexecuted.is_empty() } else { !self.unacked_part_sizes.is_empty() };
-        let position = has_work.then_some((self.executed_lsn, self.icount, self.parts_acked));
-        let full_window_position = self.is_window_full(window_bytes).then_some(self.parts_acked);
+        let reports = self.parts_acked + self.computing_reports;
+        let position = has_work.then_some((self.executed_lsn, self.icount, reports));
+        let full_window_position = self.is_window_full(window_bytes).then_some(reports);
         self.execution_stall.check(now, position) | self.window_stall.check(now, full_window_position)
     }
 

@@ -237,6 +237,7 @@ impl Primary {
             }
             Message::Network { reachable, .. } => peer.has_network = reachable,
             Message::DiskLatency { request_ns, .. } => peer.replay.set_request_time(Duration::from_nanos(request_ns)),
+            Message::Computing { .. } => peer.handle_computing(),
             Message::Retain { generation } if generation == self.generation && peer.retention != Retention::None => {
                 peer.retention = Retention::Confirmed;
                 self.claim_if_due(now);

@@ -158,7 +158,9 @@ pub enum HaltReason {
     #[error("this backup is no longer needed; the VM continues without it")]
     Dismissed,
     /// This replica made no progress on its log.
-    #[error("this replica left the pair because its replay stalled; the VM continues without it")]
+    #[error(
+        "this replica left the pair because it neither computed nor advanced in its log; the VM continues without it"
+    )]
     Stalled,
     /// This replica was asked to leave the pair.
     #[error("this replica has left the pair; the VM continues without it")]

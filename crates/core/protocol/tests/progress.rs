@@ -255,3 +255,51 @@ fn backup_reports_network_changes() {
         );
     }
 }
+
+/// Lets a backup replay one step that took `primary_ms` on the primary, and that has used `cpu_ms(ms)` at each time.
+/// Returns when the pair has ended within a minute, and why.
+fn replay_long_step(primary_ms: u64, cpu_ms: impl Fn(u64) -> u64) -> Option<(u64, String)> {
+    let mut primary = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
+    let mut backup = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
+    let time = VirtTime(primary_ms * MS);
+    primary.append_record(Icount(5), RecordBody::Progress);
+    primary.flush(at(0), Icount(5), time);
+    for ms in (0..60_000).step_by(10) {
+        primary.handle_tick(at(ms));
+        backup.handle_tick(at(ms));
+        while let Some((_, message)) = primary.poll_message() {
+            backup.handle_message(at(ms), PEER, message);
+        }
+        backup.handle_executed(at(ms), Icount(4), time);
+        if let Err(step) = backup.handle_computation(std::time::Duration::from_millis(cpu_ms(ms))) {
+            return Some((ms, step.to_string()));
+        }
+        if let Some(command) = backup.poll_command() {
+            return Some((ms, format!("{command:?}")));
+        }
+        while let Some((_, message)) = backup.poll_message() {
+            primary.handle_message(at(ms), PEER, message);
+        }
+        if let Some(command) = primary.poll_command() {
+            return Some((ms, format!("{command:?}")));
+        }
+    }
+    None
+}
+
+#[test]
+fn backup_that_computes_is_not_stalled() {
+    assert_eq!(replay_long_step(20_000, |ms| ms), None);
+    assert_eq!(replay_long_step(2_000, |ms| ms / 20), None, "on a busy host");
+}
+
+#[test]
+fn backup_that_stops_in_a_long_step_is_stalled() {
+    assert_eq!(replay_long_step(20_000, |ms| ms.min(8_000)), Some((11_760, "Halt(Stalled)".into())));
+}
+
+#[test]
+fn backup_in_an_endless_loop_has_diverged() {
+    let cause = "this replica has computed for 8.0s in a step for which the primary needed at most 2.0s";
+    assert_eq!(replay_long_step(2_000, |ms| ms), Some((8_020, cause.into())));
+}

@@ -49,7 +49,7 @@ pub struct BackupLoop<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Backup,
     pub(crate) disks: DiskModes,
-    config: ReplicaConfig,
+    pub(crate) config: ReplicaConfig,
     /// Requests submitted on this host but not yet matched with the log, with their completions once available.
     pub(crate) in_flight: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
     /// The same requests in their order, for a retry. The machine forgets a request when it gets its completion.
@@ -223,6 +223,9 @@ impl<M: Replayable> BackupLoop<M> {
                 }
                 let time = self.disk_queue.awaited_time().unwrap_or(self.machine.time());
                 self.protocol.handle_executed(now, self.confirmed_icount(), time);
+                if let Err(outcome) = self.report_computation() {
+                    return Ok(self.leave_after(io, *outcome));
+                }
                 self.measure_disks(now);
                 if let Some(outcome) = self.process_protocol_effects(io)? {
                     return Ok(NextStep::Finished(outcome));
@@ -239,19 +242,30 @@ impl<M: Replayable> BackupLoop<M> {
                     }
                 })
             }
-            Err(outcome) => {
-                // The primary counts divergences, and a fault of this host's disk is none.
-                if matches!(*outcome, Outcome::Halted(HaltCause::Diverged(_))) {
-                    self.protocol.handle_divergence();
-                } else {
-                    self.protocol.leave();
-                }
-                while let Some((to, message)) = self.protocol.poll_message() {
-                    io.send_message(to, message);
-                }
-                Ok(NextStep::Finished(*outcome))
-            }
+            Err(outcome) => Ok(self.leave_after(io, *outcome)),
         }
+    }
+
+    /// Tells the primary that this replica ends with `outcome`.
+    fn leave_after(&mut self, io: &mut impl HostIo, outcome: Outcome) -> NextStep {
+        // The primary counts divergences, and a fault of this host's disk is none.
+        if matches!(outcome, Outcome::Halted(HaltCause::Diverged(_))) {
+            self.protocol.handle_divergence();
+        } else {
+            self.protocol.leave();
+        }
+        while let Some((to, message)) = self.protocol.poll_message() {
+            io.send_message(to, message);
+        }
+        NextStep::Finished(outcome)
+    }
+
+    /// Lets the CPU time of a long step count as progress.
+    fn report_computation(&mut self) -> Result<(), alloc::boxed::Box<Outcome>> {
+        // While a disk is behind, the protocol does not know the machine's position.
+        let Some(preemption) = self.machine.preemption().filter(|_| self.disk_queue.is_empty()) else { return Ok(()) };
+        let result = self.protocol.handle_computation(preemption.computation_times().current);
+        result.map_err(|step| self.divergence_outcome(alloc::format!("{step}").into()))
     }
 
     /// Tells the primary how fast this host's disks are, so that it does not outrun them.
@@ -602,7 +616,17 @@ impl<M: Replayable> BackupLoop<M> {
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
-            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Remus { .. }) => {
+            RecordBody::Control(
+                control @ (Control::Epochs(_)
+                | Control::Checkpoints(_)
+                | Control::Remus { .. }
+                | Control::TemporaryRemus),
+            ) => {
+                if let Some(strategy) = Strategy::from_control(control)
+                    && strategy != Strategy::TemporaryRemus
+                {
+                    self.config.configured_strategy = strategy;
+                }
                 if let Some(tracker) = self.machine.change_tracker() {
                     tracker.stop_tracking();
                 }

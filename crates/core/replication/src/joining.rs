@@ -156,6 +156,10 @@ impl<M: Replayable> PrimaryLoop<M> {
         if self.handover.is_pending() {
             return JoinStart::Retry;
         }
+        self.adapt_strategy_to_join(io.now());
+        if self.is_switching_speculation() {
+            return JoinStart::Retry;
+        }
         if is_between_steps(&self.machine) {
             self.wants_step_boundary = true;
             self.force_step_boundary = true;
@@ -163,7 +167,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         }
         // Outputs repeated after a takeover are released in the next iteration.
         let repeats_outputs = role == Role::Unprotected && self.protocol.status().held_outputs > 0;
-        if repeats_outputs || self.is_switching_speculation() {
+        if repeats_outputs {
             return JoinStart::Retry;
         }
         let now = io.now();

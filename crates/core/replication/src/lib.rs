@@ -41,6 +41,7 @@ pub mod primary_loop;
 mod remus;
 pub mod replay;
 mod shutdown;
+mod temporary_remus;
 mod unconfirmed;
 
 use alloc::boxed::Box;
@@ -69,6 +70,10 @@ const MAX_DIGEST_PAGES_PER_STEP: usize = 256;
 pub struct ReplicaConfig {
     /// Timeouts and limits of the protocol.
     pub protocol: pollux_protocol::ProtocolConfig,
+    /// The strategy that the operator has chosen, to which [`Strategy::TemporaryRemus`] returns.
+    pub configured_strategy: Strategy,
+    /// Whether the primary may change to [`Strategy::TemporaryRemus`]. A recording needs the whole log, and forbids that.
+    pub allows_temporary_remus: bool,
     /// How virtual time relates to host time.
     pub pacing: Pacing,
     /// Whether the guest's wall clock follows the primary's host, for machines that have
@@ -285,6 +290,16 @@ impl<M: Replayable> Replicator<M> {
         match self {
             Self::Primary(primary_loop) => primary_loop.protocol.strategy(),
             Self::Backup(backup_loop) => backup_loop.protocol.strategy(),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
+        }
+    }
+
+    /// Returns the current strategy, or the one to which [`Strategy::TemporaryRemus`] returns.
+    pub fn lasting_strategy(&self) -> Strategy {
+        match self {
+            _ if self.strategy() != Strategy::TemporaryRemus => self.strategy(),
+            Self::Primary(primary_loop) => primary_loop.config.configured_strategy,
+            Self::Backup(backup_loop) => backup_loop.config.configured_strategy,
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }
     }

@@ -23,6 +23,7 @@ use crate::joining::is_between_steps;
 use crate::pacer::{Pacer, Pacing};
 use crate::pipeline::PipelineState;
 use crate::shutdown::ShutdownState;
+use crate::temporary_remus::ComputationRule;
 use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -70,6 +71,7 @@ pub struct PrimaryLoop<M> {
     pub(crate) inbox: Inbox,
     pub(crate) digests: DigestSchedule,
     pub(crate) checkpoints: CheckpointBuilder,
+    pub(crate) computations: ComputationRule,
     pub(crate) shutdown: ShutdownState,
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
@@ -121,6 +123,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         let logged_strategy = Some(protocol.strategy()).filter(Strategy::must_be_logged);
         Self {
             reboot_count: machine.reboot_count(),
+            computations: ComputationRule::new(now, machine.preemption().map(Preempt::computation_times)),
             disks: DiskModes::new(config.disk_modes.clone()),
             pacer,
             pipeline: None,
@@ -210,6 +213,7 @@ impl<M: Replayable> PrimaryLoop<M> {
         if let Some(next) = self.step_handover(io, now) {
             return Err(next);
         }
+        self.adapt_strategy(now);
         if let Some(next) = self.step_synchronization(io, now) {
             return Err(next);
         }
@@ -403,7 +407,7 @@ impl<M: Replayable> PrimaryLoop<M> {
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
             // The host has refused this with an explanation.
             Event::Strategy(strategy) if self.machine.is_free_running() && !strategy.is_speculative() => {}
-            Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
+            Event::Strategy(strategy) => self.configure_strategy(strategy),
         }
     }
 

@@ -193,7 +193,13 @@ impl<M: Replayable> PrimaryLoop<M> {
         if !is_switching && !self.protocol.is_in_last_round() {
             return None;
         }
-        if is_between_steps(&self.machine) {
+        // The log ends at the last step, and the first checkpoint has everything after it. To reach a boundary first, the
+        // primary would have to log a preemption, whose cost may be the reason for the change.
+        let begins_speculation = is_switching && !self.protocol.strategy().is_speculative();
+        if begins_speculation && self.is_machine_running() {
+            return None;
+        }
+        if !begins_speculation && is_between_steps(&self.machine) {
             self.wants_step_boundary = true;
             self.force_step_boundary = true;
             return None;

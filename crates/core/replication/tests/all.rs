@@ -11,3 +11,4 @@ mod fences;
 mod handover;
 mod log_flush;
 mod primary_loop;
+mod temporary_remus;

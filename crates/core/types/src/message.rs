@@ -90,6 +90,11 @@ pub enum Message {
         generation: Generation,
         request_ns: u64,
     },
+    /// From the backup: its machine has used CPU time for one long step since the last such message.
+    Computing {
+        /// The generation that the backup replicates.
+        generation: Generation,
+    },
     /// From the primary, before it claims the next generation: the recipient also counts in that generation. From the
     /// backup: its confirmation.
     Retain {
@@ -144,6 +149,7 @@ impl Message {
             | Self::Follow { generation, .. }
             | Self::Following { generation }
             | Self::DiskLatency { generation, .. }
+            | Self::Computing { generation }
             | Self::Network { generation, .. }
             | Self::Checkpoint { generation, .. }
             | Self::CheckpointAck { generation, .. }

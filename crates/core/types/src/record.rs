@@ -68,6 +68,8 @@ pub enum Control {
     /// From this record on, the log has no inputs, and outputs wait for checkpoints, which are at most `every_ms`
     /// milliseconds apart.
     Remus { every_ms: NonZeroU32 },
+    /// Like `Remus`, until the primary returns to the configured strategy by itself.
+    TemporaryRemus,
 }
 
 /// Settings for epochs: fixed-length intervals of execution, with events delivered only between them

@@ -69,6 +69,8 @@ impl ProcessConfig {
         };
         let mode = if plan.shared_disk { DiskMode::Shared } else { DiskMode::Replicated };
         let settings = ReplicaConfig {
+            configured_strategy: plan.strategy,
+            allows_temporary_remus: false,
             follow_wall_clock: false,
             protocol,
             pacing: Pacing::RealTime,

@@ -400,6 +400,7 @@ pub(crate) fn describe_message(message: &Message) -> String {
         Message::Follow { successor, .. } => format!("follow {}", successor.holder),
         Message::Following { generation } => format!("following after generation {generation}"),
         Message::DiskLatency { request_ns, .. } => format!("disk latency of {request_ns} ns"),
+        Message::Computing { .. } => "computing".into(),
         Message::Retain { generation } => format!("retain after generation {generation}"),
         Message::Handover { generation, last } => format!("handover of generation {generation} at {last}"),
         Message::Goodbye { generation, reason } => format!("goodbye of generation {generation}: {reason:?}"),

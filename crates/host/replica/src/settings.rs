@@ -34,6 +34,8 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         DiskMode::Shared => pollux_replication::DiskMode::Shared,
     });
     ReplicaConfig {
+        configured_strategy: protocol.strategy,
+        allows_temporary_remus: spec.validate_strategy(StrategyKind::Remus).is_ok(),
         protocol,
         pacing: match spec.clock {
             Clock::Real => Pacing::RealTime,
@@ -75,6 +77,7 @@ pub(crate) fn from_protocol(strategy: protocol::Strategy) -> Strategy {
             let checkpoint_interval = Some(Interval::millis(every_ms.get().into()));
             Strategy { kind: StrategyKind::Remus, checkpoint_interval, ..defaults }
         }
+        protocol::Strategy::TemporaryRemus => Strategy { kind: StrategyKind::Remus, ..defaults }.with_defaults(),
         protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold }) => {
             let kind = if cold { StrategyKind::Journal } else { StrategyKind::Checkpoint };
             Strategy { kind, checkpoint_interval: Some(Interval::millis(every_ms.get().into())), ..defaults }

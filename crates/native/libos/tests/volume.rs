@@ -634,7 +634,8 @@ fn copy_is_complete_when_it_evicts_its_own_last_page() {
     const LEN: u64 = 65536;
     let configure = |config: &mut LibosConfig| config.max_memory = 4 * CACHE_PAGES * 4096;
     let mut machine = Machine::start_with(Disk::new(new_image(8 << 20), 1), drive::root_image(), configure);
-    let [source, target, filler] = ["/data/a", "/data/b", "/data/c"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
+    let [source, target, filler] =
+        ["/data/a", "/data/b", "/data/c"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
     let data = machine.copy_to_guest(1, &[1; 4096]);
     assert_eq!(machine.syscall(FTRUNCATE, &[source, LEN]), 0);
 

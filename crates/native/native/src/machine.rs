@@ -6,6 +6,7 @@
 //! running between the calls (`parallel`).
 
 mod checkpoint;
+mod computation_timer;
 mod cow_snapshot;
 mod fork;
 mod interrupt;
@@ -102,6 +103,7 @@ pub struct NativeMachine {
     fork_pause: Option<io::PipeReader>,
     interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
+    timer: computation_timer::ComputationTimer,
     /// The longest computation that has delayed other work.
     max_compute_time: Duration,
     /// Inputs queued for the next request.
@@ -244,6 +246,7 @@ impl NativeMachine {
             fork_pause: None,
             interrupted_at: None,
             computations: Default::default(),
+            timer: Default::default(),
             max_compute_time: Duration::ZERO,
             inputs: Vec::new(),
             scheduled: Vec::new(),

@@ -101,8 +101,9 @@ pub struct Core {
     quantum_end: u64,
     /// Guest code has run since the last step, so no other replica can reproduce the current state.
     is_mid_step: bool,
-    /// The thread that was last interrupted and has made no step since, and a number for that computation.
-    computation: Option<(TaskId, u64)>,
+    /// The threads that were interrupted and have made no step since, each with a number for that computation.
+    #[serde(default)]
+    computing_threads: BTreeMap<TaskId, u64>,
     computations: u64,
     /// The chunks of pages for the next preemption.
     preempted_pages: Vec<Vec<DirtyRange>>,
@@ -166,7 +167,7 @@ impl Core {
             initial_heap_bytes: heap::live_bytes(),
             quantum_end: QUANTUM_STEPS,
             is_mid_step: false,
-            computation: None,
+            computing_threads: BTreeMap::new(),
             computations: 0,
             preempted_pages: Vec::new(),
             detached: BTreeMap::new(),
@@ -552,19 +553,22 @@ impl Core {
     /// Records that the running thread has executed code since its last step.
     fn enter_computation(&mut self) {
         self.is_mid_step = true;
-        if self.computation.map(|(task, _)| task) != self.os.current_task() {
+        if let Some(task) = self.os.current_task()
+            && !self.computing_threads.contains_key(&task)
+        {
+            self.computing_threads.retain(|&other, _| self.os.space_of_task(other).is_some());
             self.computations += 1;
-            self.computation = self.os.current_task().map(|task| (task, self.computations));
+            self.computing_threads.insert(task, self.computations);
         }
     }
 
     /// Runs guest code and its fast-path steps, up to the first step at which [`Core::run`] may have work to do.
     fn run_with_fast_path(&mut self, until: Icount) -> Trap {
         let quantum_end_time = self.os.quantum_end();
+        let is_computing = self.os.current_task().is_some_and(|task| self.computing_threads.contains_key(&task));
         let step_limits = [
             // These end at the next step.
-            (self.is_mid_step || self.computation.is_some_and(|(task, _)| Some(task) == self.os.current_task()))
-                .then_some(0),
+            (self.is_mid_step || is_computing).then_some(0),
             (self.os.current_task() != self.last_task).then_some(0),
             quantum_end_time.map(|_| self.quantum_end),
             (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
@@ -640,7 +644,7 @@ impl Core {
         if self.last_task.replace(task) != Some(task) {
             self.quantum_end = self.platform.steps.0 + QUANTUM_STEPS;
         }
-        self.computation.take_if(|(computing, _)| *computing == task);
+        self.computing_threads.remove(&task);
         self.os.end_detachment(task);
     }
 

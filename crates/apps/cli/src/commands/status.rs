@@ -131,8 +131,12 @@ fn describe(WorkloadDetail { info, replica, unsupported, closed_ports }: &Worklo
         }
         let paused = if status.paused { ", paused" } else { "" };
         add_line("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
-        add_line("strategy", status.strategy.to_string());
-        if status.strategy.kind != pollux_api::spec::StrategyKind::Remus {
+        if status.uses_temporary_remus {
+            add_line("strategy", format!("remus while a thread computes, then {}", status.strategy));
+        } else {
+            add_line("strategy", status.strategy.to_string());
+        }
+        if status.strategy.kind != pollux_api::spec::StrategyKind::Remus && !status.uses_temporary_remus {
             let [lag, max] = [status.log.lag_ns, status.log.lag_max_ns].map(format_ms);
             add_line("backup lag", format!("{lag}, at most {max}"));
         }

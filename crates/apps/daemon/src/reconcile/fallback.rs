@@ -1,5 +1,7 @@
 //! Changes the strategy of a workload to `remus` when its backups keep diverging. A program that is not deterministic would
 //! otherwise get one backup after another, and stay unprotected.
+//!
+//! Also reports the temporary changes to `remus`, which a primary makes by itself.
 
 use crate::reconcile::Daemon;
 use crate::store::events;
@@ -33,6 +35,23 @@ impl<S: Store> Daemon<S> {
         }
         for name in names {
             self.fall_back(&name)?;
+        }
+        Ok(())
+    }
+
+    /// Logs an event for each primary on this host that has begun or ended a temporary use of `remus`.
+    pub(crate) fn log_adapted_strategies(&mut self) -> Result<(), Error> {
+        for (name, local) in &mut self.replicas {
+            let Some(status) = &local.status else { continue };
+            if status.role.is_primary() && status.uses_temporary_remus != local.has_reported_remus {
+                let text = if status.uses_temporary_remus {
+                    format!("{name} uses the strategy remus while a thread computes that a replay cannot preempt")
+                } else {
+                    format!("{name} uses the strategy {} again", status.strategy)
+                };
+                events::log(&mut self.store, &name.0, &Event::new(EventKind::StrategyAdapted, text))?;
+            }
+            local.has_reported_remus = status.uses_temporary_remus;
         }
         Ok(())
     }

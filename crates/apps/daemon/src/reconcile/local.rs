@@ -67,6 +67,8 @@ pub(crate) struct LocalReplica {
     pub(crate) start_failure: Option<StartFailure>,
     pub(crate) claim_check: Option<ClaimCheck>,
     pub(crate) boot_scrub: BootScrub,
+    /// The value of [`ReplicaStatus::uses_temporary_remus`] that the events cover.
+    pub(crate) has_reported_remus: bool,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.

@@ -72,3 +72,5 @@ pub const TAKEOVER_PREPARED: u8 = 38;
 pub const ATTACH: u8 = 39;
 /// [`pollux_types::Message::Following`]
 pub const FOLLOWING: u8 = 40;
+/// [`pollux_types::Message::Computing`]
+pub const COMPUTING: u8 = 41;

@@ -44,6 +44,7 @@ pub(super) fn put_message(out: &mut Vec<u8>, message: &Message) {
         Message::DiskLatency { request_ns, .. } => {
             put(out, kind::DISK_LATENCY, generation, &encode_varint(*request_ns))
         }
+        Message::Computing { .. } => put(out, kind::COMPUTING, generation, &[]),
         Message::Retain { .. } => put(out, kind::RETAIN, generation, &[]),
         Message::Network { reachable, .. } => put(out, kind::NETWORK, generation, &[u8::from(*reachable)]),
         Message::Checkpoint { lsn, number, part, .. } => {
@@ -125,6 +126,7 @@ pub(super) fn decode(frame_kind: u8, generation: Generation, cursor: &mut Cursor
         },
         kind::FOLLOWING => Message::Following { generation },
         kind::DISK_LATENCY => Message::DiskLatency { generation, request_ns: cursor.varint()? },
+        kind::COMPUTING => Message::Computing { generation },
         kind::RETAIN => Message::Retain { generation },
         kind::NETWORK => Message::Network { generation, reachable: decode_bool(cursor)? },
         kind::CHECKPOINT => Message::Checkpoint {
@@ -159,6 +161,7 @@ pub(super) const fn name(message: &Message) -> &'static str {
         Message::Follow { .. } => "Follow",
         Message::Following { .. } => "Following",
         Message::DiskLatency { .. } => "DiskLatency",
+        Message::Computing { .. } => "Computing",
         Message::Retain { .. } => "Retain",
         Message::Network { .. } => "Network",
         Message::Checkpoint { .. } => "Checkpoint",

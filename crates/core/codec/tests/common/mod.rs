@@ -174,6 +174,14 @@ pub fn control_messages() -> Vec<WireMessage> {
     })]
 }
 
+/// Returns the record and the message that long computations cause.
+pub fn computation_messages() -> Vec<WireMessage> {
+    let generation = Generation(3);
+    let records = vec![record(1, 1000, RecordBody::Control(Control::TemporaryRemus))];
+    let messages = [Message::Records { generation, released: Lsn(0), records }, Message::Computing { generation }];
+    messages.map(WireMessage::Protocol).into()
+}
+
 /// Returns the record that selects `remus`, and a part with each kind of output.
 pub fn remus_messages() -> Vec<WireMessage> {
     let generation = Generation(3);

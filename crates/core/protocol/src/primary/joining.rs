@@ -315,6 +315,7 @@ impl Primary {
             }
             Message::Network { reachable, .. } => peer.has_network = reachable,
             Message::DiskLatency { request_ns, .. } => peer.replay.set_request_time(Duration::from_nanos(request_ns)),
+            Message::Computing { .. } => peer.handle_computing(),
             Message::Goodbye { reason: GoodbyeReason::Diverged, .. } => self.drop_joining_backup(JoinFailure::Diverged),
             Message::Goodbye { .. } => self.drop_joining_backup(JoinFailure::Left),
             Message::Records { .. }

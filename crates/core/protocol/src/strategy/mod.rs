@@ -38,13 +38,18 @@ pub enum Strategy {
     /// The backup holds only the newest checkpoint, and outputs wait for it, so the machine need not be deterministic
     /// (`primary/remus.rs`). A machine that changes gets a checkpoint at least every `every_ms` milliseconds.
     Remus { every_ms: NonZeroU32 },
+    /// `Remus`, which the primary has chosen for the duration of a computation that a replay cannot preempt.
+    TemporaryRemus,
 }
+
+/// The longest execution time between two checkpoints of [`Strategy::TemporaryRemus`].
+const TEMPORARY_REMUS_INTERVAL: Duration = Duration::from_millis(25);
 
 impl Strategy {
     /// Returns whether the primary executes speculatively: a takeover discards what followed the last checkpoint.
     #[must_use]
     pub fn is_speculative(self) -> bool {
-        matches!(self, Self::Remus { .. })
+        matches!(self, Self::Remus { .. } | Self::TemporaryRemus)
     }
 
     /// Returns the control record that selects this strategy.
@@ -55,6 +60,7 @@ impl Strategy {
             Self::Epoch(epochs) => Control::Epochs(Some(epochs)),
             Self::Checkpoint(checkpoints) => Control::Checkpoints(checkpoints),
             Self::Remus { every_ms } => Control::Remus { every_ms },
+            Self::TemporaryRemus => Control::TemporaryRemus,
         }
     }
 
@@ -66,6 +72,7 @@ impl Strategy {
             Control::Epochs(Some(epochs)) => Some(Self::Epoch(*epochs)),
             Control::Checkpoints(checkpoints) => Some(Self::Checkpoint(*checkpoints)),
             &Control::Remus { every_ms } => Some(Self::Remus { every_ms }),
+            Control::TemporaryRemus => Some(Self::TemporaryRemus),
             Control::Stop | Control::ChecksumDisk(_) => None,
         }
     }
@@ -76,6 +83,7 @@ impl Strategy {
         match self {
             Self::Lockstep | Self::Epoch(_) => None,
             Self::Remus { every_ms } => Some(Duration::from_millis(every_ms.get().into())),
+            Self::TemporaryRemus => Some(TEMPORARY_REMUS_INTERVAL),
             Self::Checkpoint(checkpoints) => Some(checkpoint::interval(checkpoints)),
         }
     }
@@ -90,7 +98,9 @@ impl Strategy {
     #[must_use]
     pub fn can_deliver_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => lockstep::can_deliver_at(icount),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => {
+                lockstep::can_deliver_at(icount)
+            }
             Self::Epoch(epochs) => epoch::can_deliver_at(epochs, icount),
         }
     }
@@ -99,7 +109,9 @@ impl Strategy {
     #[must_use]
     pub fn run_limit(self, icount: Icount, until: Icount) -> Icount {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => lockstep::run_limit(icount, until),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => {
+                lockstep::run_limit(icount, until)
+            }
             Self::Epoch(epochs) => epoch::run_limit(epochs, icount, until),
         }
     }
@@ -109,7 +121,7 @@ impl Strategy {
     #[must_use]
     pub fn barrier_record(self, icount: Icount) -> Option<RecordBody> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => {
                 lockstep::barrier_record(icount)
             }
         }
@@ -120,7 +132,7 @@ impl Strategy {
     #[must_use]
     pub fn waits_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => false,
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => false,
             Self::Epoch(epochs) => epoch::waits_at(epochs, icount),
         }
     }
@@ -130,7 +142,7 @@ impl Strategy {
     #[must_use]
     pub fn needs_immediate_ack(self, received: &[Record]) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => {
                 lockstep::needs_immediate_ack(received)
             }
         }
@@ -141,7 +153,7 @@ impl Strategy {
     pub fn backup_executes(self) -> bool {
         match self {
             Self::Lockstep | Self::Epoch(_) => lockstep::backup_executes(),
-            Self::Checkpoint(_) | Self::Remus { .. } => checkpoint::backup_executes(),
+            Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => checkpoint::backup_executes(),
         }
     }
 
@@ -149,7 +161,7 @@ impl Strategy {
     #[must_use]
     pub fn may_take_over(self, unexecuted: usize) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } | Self::TemporaryRemus => {
                 lockstep::may_take_over(unexecuted)
             }
         }
@@ -169,6 +181,7 @@ impl fmt::Display for Strategy {
                 write!(f, "journal, a checkpoint every {every_ms} ms")
             }
             Self::Remus { every_ms } => write!(f, "remus, a checkpoint at least every {every_ms} ms"),
+            Self::TemporaryRemus => f.write_str("remus, during a computation"),
         }
     }
 }

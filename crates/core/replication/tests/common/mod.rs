@@ -3,7 +3,7 @@
 //! Each test file uses only some of these helpers, hence the `allow`.
 #![allow(dead_code)]
 
-use pollux_machine::{Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
+use pollux_machine::{ComputationTimes, Machine, Preempt, Replayable, ScheduleInputs, StopReason, TrackChanges};
 use pollux_protocol::{Backup, ClaimResult, JoinFailure, Message, Primary, Role};
 use pollux_replication::{
     BackupLoop, DiskCompletion, Event, HostIo, HostTime, JoinStart, NextStep, Pacing, PeerId, PrimaryLoop,
@@ -41,6 +41,10 @@ pub(crate) struct FakeMachine {
     pub(crate) lacks_change_tracking: bool,
     /// Whether the machine can be preempted, like a native workload.
     pub(crate) is_native: bool,
+    /// Whether such a machine is between two steps, and cannot leave that state.
+    pub(crate) is_computing: bool,
+    pub(crate) has_no_marker: bool,
+    pub(crate) computation_times: ComputationTimes,
     /// `Some` makes the machine free-running, like a VM on KVM.
     pub(crate) encoder: Option<pollux_machine::PageEncoder>,
     pub(crate) uncopied_pages: usize,
@@ -74,6 +78,9 @@ impl Machine for FakeMachine {
         loop {
             if !self.outputs.is_empty() {
                 return StopReason::Output;
+            }
+            if self.is_computing {
+                return StopReason::Limit;
             }
             if self.halted {
                 return StopReason::Halted;
@@ -137,7 +144,7 @@ impl Machine for FakeMachine {
     }
 
     fn is_mid_step(&self) -> bool {
-        !self.scheduled.is_empty()
+        self.is_computing || !self.scheduled.is_empty()
     }
 
     fn is_free_running(&self) -> bool {
@@ -162,6 +169,12 @@ impl Machine for FakeMachine {
 }
 
 impl Preempt for FakeMachine {
+    fn computation_times(&self) -> ComputationTimes {
+        self.computation_times
+    }
+    fn state_bytes(&self) -> u64 {
+        100 << 20
+    }
     fn is_idle(&self) -> bool {
         self.outputs.is_empty() && !self.halted && self.idle.is_some_and(|(at, _)| self.icount >= at)
     }
@@ -210,9 +223,12 @@ impl Replayable for FakeMachine {
 /// The tests build checkpoints by hand, so the machine reports no changes.
 impl TrackChanges for FakeMachine {
     fn marker(&self) -> Option<Input> {
-        (self.is_native && !self.is_free_running()).then_some(Input::PowerButton)
+        (self.is_native && !self.is_free_running() && !self.has_no_marker).then_some(Input::PowerButton)
     }
     fn start_tracking(&mut self) {}
+    fn start_speculation(&mut self) -> bool {
+        self.is_native || self.is_free_running()
+    }
     fn page_encoder(&mut self) -> Option<&mut pollux_machine::PageEncoder> {
         self.encoder.as_mut()
     }
@@ -374,6 +390,8 @@ pub(crate) fn max_hash_batch(replicator: &mut Replicator<FakeMachine>) -> usize 
 
 pub(crate) fn test_config() -> ReplicaConfig {
     ReplicaConfig {
+        configured_strategy: Default::default(),
+        allows_temporary_remus: true,
         follow_wall_clock: false,
         protocol: pollux_protocol::ProtocolConfig::default(),
         pacing: Pacing::RealTime,

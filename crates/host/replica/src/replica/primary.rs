@@ -78,7 +78,11 @@ pub(crate) fn record(
     };
     let recorder = create().with_context(|| format!("cannot write the recording {}", file.display()))?;
     context.io.set_recorder(recorder);
-    let settings = ReplicaConfig { digest_interval_steps: digest_steps.unwrap_or(0), ..settings(&context.spec) };
+    let settings = ReplicaConfig {
+        digest_interval_steps: digest_steps.unwrap_or(0),
+        allows_temporary_remus: false,
+        ..settings(&context.spec)
+    };
     Ok(start_active(machine, settings, Generation(0), &mut context.io))
 }
 

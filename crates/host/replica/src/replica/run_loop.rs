@@ -232,7 +232,14 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo, det
         status.protection = ProtectionState::Protected;
     }
     status.paused = replicator.is_paused();
-    let strategy = settings::from_protocol(strategy);
+    let uses_temporary_remus = strategy == Strategy::TemporaryRemus;
+    if is_primary && uses_temporary_remus && !status.uses_temporary_remus {
+        tracing::info!("using checkpoints, because a replay cannot preempt a computation");
+    } else if is_primary && !uses_temporary_remus && status.uses_temporary_remus {
+        tracing::info!("using the strategy {strategy} again");
+    }
+    status.uses_temporary_remus = uses_temporary_remus;
+    let strategy = settings::from_protocol(replicator.lasting_strategy());
     if status.strategy != strategy {
         status.log.diverged_backups = 0;
     }

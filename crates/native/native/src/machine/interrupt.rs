@@ -1,6 +1,8 @@
 //! Implements [`Preempt`] for [`NativeMachine`]: the inputs that the primary generates itself.
 
+use super::computation_timer::{TOLERATED_TIME, excess};
 use super::*;
+use pollux_machine::ComputationTimes;
 use pollux_runner_interface::ipc::{Computation, DetachedThread, RunnerStop};
 use pollux_runner_interface::mailbox::StopCause;
 use pollux_runner_interface::preemption::{
@@ -53,14 +55,19 @@ impl NativeMachine {
         let worker = self.pool.holder();
         state.is_report_stale = false;
         self.policy.record_counters(self.report.has_costly_counters, self.report.has_used_counter, now);
+        self.timer.observe(&self.report, worker, |worker| self.pool.cpu_time(worker));
         if let Some(computation) = self.report.computation.as_ref()
-            && self.readers.is_some()
+            && let Some(cpu_time) = self.timer.worker_time(worker)
+            && let Some(readers) = self.readers
         {
-            // The wall clock would also count the time that a busy host spends elsewhere.
-            let cpu_time = self.pool.cpu_time(worker);
             match state.last.replace((computation.id, worker, cpu_time)) {
                 Some((id, last_worker, before)) if id == computation.id => {
-                    state.time += if last_worker == worker { cpu_time.saturating_sub(before) } else { Duration::ZERO };
+                    let added = if last_worker == worker { cpu_time.saturating_sub(before) } else { Duration::ZERO };
+                    state.time += added;
+                    if readers != LogReaders::None {
+                        let tolerated = if computation.is_contended { TOLERATED_TIME } else { MAX_REPLAYED_STEP };
+                        self.timer.times.delay += excess(added, state.time, tolerated);
+                    }
                 }
                 _ => {
                     // Detaching costs so little that the wall clock may decide it.
@@ -253,6 +260,14 @@ impl NativeMachine {
 }
 
 impl Preempt for NativeMachine {
+    fn computation_times(&self) -> ComputationTimes {
+        self.timer.times
+    }
+
+    fn state_bytes(&self) -> u64 {
+        self.allocated_bytes()
+    }
+
     fn is_idle(&self) -> bool {
         let has_work =
             self.run.is_some() || self.transfer.is_some() || !self.inputs.is_empty() || !self.outputs.is_empty();

@@ -8,6 +8,7 @@
 //! A backup waits at the last step, so it has the memory from which the thread started. Every other reader of the log
 //! has the same memory there, so the differences are valid for all.
 
+use super::computation_timer::TOLERATED_TIME;
 use super::*;
 use pollux_runner_interface::memory_file::PAGE;
 use pollux_runner_interface::preemption::{
@@ -24,6 +25,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Transfer {
     started: Instant,
+    /// The part of its duration that has been counted as a delay.
+    counted_delay: Duration,
     kill: bool,
     comparison: Option<Comparison>,
     /// The pages that remain to be logged.
@@ -102,8 +105,15 @@ impl NativeMachine {
             }
             _ => self.pool.abort("unexpected response"),
         };
-        let mut transfer =
-            Transfer { started, kill, comparison: None, ranges, logged_bytes: None, should_yield: false };
+        let mut transfer = Transfer {
+            started,
+            counted_delay: Duration::ZERO,
+            kill,
+            comparison: None,
+            ranges,
+            logged_bytes: None,
+            should_yield: false,
+        };
         if self.readers != Some(LogReaders::Backup) || total_bytes(&transfer.ranges) <= SMALL_STATE_BYTES {
             self.transfer = Some(transfer);
             return self.continue_preemption();
@@ -126,6 +136,8 @@ impl NativeMachine {
     /// Does one chunk of the work, and returns the next event if that yields one.
     pub(super) fn continue_preemption(&mut self) -> Option<PreemptionEvent> {
         let mut transfer = self.transfer.take()?;
+        let delay = transfer.started.elapsed().saturating_sub(TOLERATED_TIME);
+        self.timer.times.delay += delay - std::mem::replace(&mut transfer.counted_delay, delay);
         if std::mem::take(&mut transfer.should_yield) {
             self.transfer = Some(transfer);
             return None;

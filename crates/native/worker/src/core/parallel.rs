@@ -166,7 +166,7 @@ impl Core {
         self.os.select_cpu(cpu);
         // These serve only the replay of a thread that was stopped between two steps.
         self.is_mid_step = false;
-        self.computation = None;
+        self.computing_threads.clear();
         let Some(cpu) = cpu else {
             self.state = if self.parallel.has_exited { RunState::Exited } else { RunState::Blocked };
             return;

@@ -100,7 +100,7 @@ impl Core {
         let name = String::from_utf8_lossy(self.os.task_name(task)).into_owned();
         let may_detach = self.platform.can_run_detached() && !self.platform.has_patched_in_step();
         Some(Computation {
-            id: self.computation.map_or(0, |(_, id)| id),
+            id: self.computing_threads.get(&task).copied().unwrap_or(0),
             thread: BusyThread { thread: task.0, name, pc: self.regs.pc },
             is_contended: self.os.has_pending_work() || self.is_step_due(),
             should_detach: may_detach && self.os.should_detach(self.platform.now()),
