@@ -171,7 +171,7 @@ fn golden_channel_decodes() {
             "disk-latency",
             vec![WireMessage::Protocol(Message::DiskLatency { generation: GENERATION, request_ns: 300 })],
         ),
-        case("computations", computation_messages()),
+        case("computations", crate::common::computation_messages()),
         case("keepalive", vec![WireMessage::Keepalive]),
         case("retain", vec![WireMessage::Protocol(Message::Retain { generation: GENERATION })]),
     ] {

@@ -263,7 +263,10 @@ impl<M: Replayable> BackupLoop<M> {
     /// Lets the CPU time of a long step count as progress.
     fn report_computation(&mut self) -> Result<(), alloc::boxed::Box<Outcome>> {
         // While a disk is behind, the protocol does not know the machine's position.
-        let Some(preemption) = self.machine.preemption().filter(|_| self.disk_queue.is_empty()) else { return Ok(()) };
+        if !self.disk_queue.is_empty() {
+            return Ok(());
+        }
+        let Some(preemption) = self.machine.preemption() else { return Ok(()) };
         let result = self.protocol.handle_computation(preemption.computation_times().current);
         result.map_err(|step| self.divergence_outcome(alloc::format!("{step}").into()))
     }

@@ -220,7 +220,8 @@ mod tests {
         for period_s in [2, 5, 7, 10, 15, 30, 45, 60] {
             for length_ms in [600, 1_000, 1_900, period_s * 500] {
                 let count = changes(0, |ms| ms % (period_s * 1000) < length_ms).len();
-                assert!(count <= 32, "{count} changes for {length_ms} ms in {period_s} s");
+                // Six doublings, and then a change and a return in each of the longest quiet times.
+                assert!(count <= 2 * (6 + 12), "{count} changes for {length_ms} ms in {period_s} s");
             }
         }
     }

@@ -45,7 +45,7 @@ impl<S: Store> Daemon<S> {
             let Some(status) = &local.status else { continue };
             if status.role.is_primary() && status.uses_temporary_remus != local.has_reported_remus {
                 let text = if status.uses_temporary_remus {
-                    format!("{name} uses the strategy remus while a thread computes that a replay cannot preempt")
+                    format!("{name} uses the strategy remus until a long computation ends")
                 } else {
                     format!("{name} uses the strategy {} again", status.strategy)
                 };

@@ -4,11 +4,16 @@
 
 use pollux_machine::ComputationTimes;
 use pollux_runner_interface::ipc::RunReport;
+use pollux_runner_interface::preemption::CounterSite;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A computation, and a wait for its preemption, count from this length on. With checkpoints, a response takes as long.
 pub(super) const TOLERATED_TIME: Duration = Duration::from_millis(12);
+/// A wait that ends with a new counter does not recur, so checkpoints would only add their cost. This much of such waits
+/// is not counted in each [`COUNTER_PERIOD`]. More means that the state is large, or that the counters do not help.
+const TOLERATED_FOR_COUNTERS: Duration = Duration::from_millis(1500);
+const COUNTER_PERIOD: Duration = Duration::from_secs(60);
 /// A report is not trusted, and a thread that has ended is not reported.
 const MAX_THREADS: usize = 1024;
 
@@ -24,6 +29,9 @@ pub(super) struct ComputationTimer {
     threads: BTreeMap<u32, ThreadTime>,
     /// The CPU times of the workers that had a computing thread at the last report.
     worker_times: BTreeMap<usize, Duration>,
+    /// The waits for counters in the current [`COUNTER_PERIOD`], and its start.
+    counter_delay: Duration,
+    counter_period_start: Option<Instant>,
     pub(super) times: ComputationTimes,
 }
 
@@ -54,6 +62,20 @@ impl ComputationTimer {
             self.threads.clear();
         }
         self.threads.insert(thread, ThreadTime { computation: computation.id, cpu_time: Duration::ZERO });
+    }
+
+    /// Counts a time for which other work has waited. `site` is the counter that the preemption will add.
+    pub(super) fn add_delay(&mut self, delay: Duration, site: Option<&CounterSite>, now: Instant) {
+        if site.is_none() {
+            self.times.delay += delay;
+            return;
+        }
+        if self.counter_period_start.is_none_or(|start| now >= start + COUNTER_PERIOD) {
+            self.counter_period_start = Some(now);
+            self.counter_delay = Duration::ZERO;
+        }
+        self.counter_delay += delay;
+        self.times.delay += excess(delay, self.counter_delay, TOLERATED_FOR_COUNTERS);
     }
 
     /// Returns the CPU time of `worker` at the last report, if it had a computing thread then.
@@ -102,6 +124,20 @@ mod tests {
     #[test]
     fn thread_that_takes_steps_does_not_compute() {
         assert_eq!(observe((0..100).map(|run| (1, run / 3))).total, Duration::ZERO);
+    }
+
+    #[test]
+    fn waits_for_counters_count_only_if_they_add_up() {
+        let site = CounterSite { space: 0, addr: 0, code: Vec::new(), is_costly: false };
+        let second = Duration::from_secs(1);
+        let start = Instant::now();
+        let mut timer = ComputationTimer::default();
+        timer.add_delay(second, Some(&site), start);
+        assert_eq!(timer.times.delay, Duration::ZERO);
+        timer.add_delay(second, Some(&site), start + second);
+        assert_eq!(timer.times.delay, second / 2);
+        timer.add_delay(second, Some(&site), start + COUNTER_PERIOD);
+        assert_eq!(timer.times.delay, second / 2);
     }
 
     #[test]

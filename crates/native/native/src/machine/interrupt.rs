@@ -66,7 +66,7 @@ impl NativeMachine {
                     state.time += added;
                     if readers != LogReaders::None {
                         let tolerated = if computation.is_contended { TOLERATED_TIME } else { MAX_REPLAYED_STEP };
-                        self.timer.times.delay += excess(added, state.time, tolerated);
+                        self.timer.add_delay(excess(added, state.time, tolerated), state.site.as_ref(), now);
                     }
                 }
                 _ => {

@@ -137,7 +137,8 @@ impl NativeMachine {
     pub(super) fn continue_preemption(&mut self) -> Option<PreemptionEvent> {
         let mut transfer = self.transfer.take()?;
         let delay = transfer.started.elapsed().saturating_sub(TOLERATED_TIME);
-        self.timer.times.delay += delay - std::mem::replace(&mut transfer.counted_delay, delay);
+        self.timer.add_delay(delay - transfer.counted_delay, self.computations.site.as_ref(), Instant::now());
+        transfer.counted_delay = delay;
         if std::mem::take(&mut transfer.should_yield) {
             self.transfer = Some(transfer);
             return None;
