@@ -214,9 +214,17 @@ impl Pacer {
     }
 
     /// Returns how many steps take about `host_time` at the current speed.
+    ///
+    /// A native workload whose steps were sparse may suddenly take them ten times as fast as its clock assumes. It gets
+    /// only as many as keep that clock within [`ADJUST_INTERVAL`] of the host's.
     #[must_use]
     pub fn steps_in(&self, host_time: Duration) -> u64 {
-        ((host_time.as_nanos() * 1000) / u128::from(self.ps_per_step.max(1))).min(u128::from(u64::MAX)) as u64
+        let steps =
+            ((host_time.as_nanos() * 1000) / u128::from(self.ps_per_step.max(1))).min(u128::from(u64::MAX)) as u64;
+        if self.has_variable_steps && self.expected_ps_per_step() == MAX_VARIABLE_PS_PER_STEP {
+            return steps.min(nanos(ADJUST_INTERVAL) * 1000 / MAX_VARIABLE_PS_PER_STEP);
+        }
+        steps
     }
 
     /// Returns the guest's measured speed in steps per second.

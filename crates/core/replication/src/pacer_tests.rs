@@ -193,6 +193,15 @@ fn clock_advances_without_steps() {
 }
 
 #[test]
+fn burst_of_steps_after_sparse_ones_cannot_put_the_clock_far_ahead() {
+    let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
+    let Some(Input::Clock { rate, .. }) = pacer.poll_adjustment(HostTime(4 * MS), VirtTime(0), true) else {
+        panic!("an adjustment is due");
+    };
+    assert!((pacer.steps_in(Duration::from_millis(5)) * rate.0) >> 32 <= MS);
+}
+
+#[test]
 fn later_target_is_adopted_at_once_and_earlier_one_at_half_speed() {
     let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(1000 * MS));
     pacer.set_target(HostTime(0), VirtTime(21_000 * MS));
