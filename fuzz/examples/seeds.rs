@@ -184,7 +184,7 @@ fn jit_seeds() {
 
 /// Writes a snapshot of a native workload with one page of memory. Its metadata is the golden sample.
 fn native_snapshot_seed() {
-    let golden = include_str!("../../crates/native/native/tests/golden/v7/messages.txt");
+    let golden = include_str!("../../crates/native/native/tests/golden/v8/messages.txt");
     let sample = golden.lines().find_map(|line| line.strip_prefix("SnapshotMetadata ")).expect("find the sample");
     let (hex, _) = sample.split_once(' ').expect("find the sample's bytes");
     let byte_at = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("parse a byte");

@@ -15,10 +15,10 @@ use syn::{Attribute, Fields, Item};
 const PREVIEW: &[&str] = &[
     r"^pollux (compose|debug|demo|images?|observe|pull|rmi|runner|top|vm)\b",
     r"^(Container images|VMs):$",
-    r"^--(backups|checkpoint-interval|epoch-length|image|orbit|parallel-threads|platform|strategy)$",
+    r"^--(backups|checkpoint-interval|epoch-length|image|no-code-patches|orbit|parallel-threads|platform|strategy)$",
     r"^\[+(watch|machine\.(riscv|kvm|native\.(bind|container)))\b|^host of ",
     r"^(backups|bind|checkpoint-interval|container|epoch-length|host|image)$",
-    r"^(orbit|parallel-threads|snapshot|strategy|watch)$",
+    r"^(no-code-patches|orbit|parallel-threads|snapshot|strategy|watch)$",
     r"^/v1/images|/session$",
 ];
 

@@ -10,7 +10,7 @@ const SHM_PATH: &str = "/dev/shm";
 #[derive(Args, Clone, PartialEq, Debug, Default)]
 #[command(next_help_heading = "Privileges and limits of native workloads")]
 pub struct RuntimeArgs {
-    /// Reap orphaned processes
+    /// Reap orphaned processes, and let signals from the container end PID 1
     #[arg(long)]
     init: bool,
     /// Make the root file system read-only

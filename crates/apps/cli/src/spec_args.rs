@@ -189,6 +189,9 @@ struct NativeArgs {
     /// Run up to N threads at once. Above 1, each response waits for a checkpoint, which is slow for short requests [default: 1]
     #[arg(long, value_name = "N")]
     parallel_threads: Option<u32>,
+    /// Leave the code in memory unchanged, for a program that checks it. Syscalls are slow, and the strategy is remus
+    #[arg(long)]
+    no_code_patches: bool,
     /// How much of the recent output `pollux logs` can show, at most 16M [default: 256K]
     #[arg(long, value_name = "SIZE")]
     log_size: Option<ByteSize>,
@@ -525,6 +528,7 @@ impl NativeArgs {
         override_key(&mut native.cpu, self.cpu);
         override_key(&mut native.parallel_threads, self.parallel_threads);
         override_key(&mut native.log_size, self.log_size);
+        native.no_code_patches |= self.no_code_patches;
         native.trace |= self.trace;
         override_list(&mut native.command, self.command);
     }
@@ -688,6 +692,8 @@ mod tests {
             ("", "--kernel k -v a:/b"),
             ("", "--cpus 1.5 --kernel k"),
             ("", "--parallel-threads 2 --kernel k"),
+            ("", "--no-code-patches --strategy lockstep -- a"),
+            ("", "--no-code-patches --cpu x86-64-v2 -- a"),
             ("", "--parallel-threads 0 -- a"),
             ("", "--parallel-threads 33 -- a"),
             ("[machine.riscv]\nkernel = 'k'", "-e A=1"),

@@ -391,10 +391,7 @@ fn set_memory(drafts: &[&Draft<'_>], spec: &mut Spec, notes: &mut Vec<String>) {
     if drafts.iter().any(|draft| draft.memory.is_none()) {
         bytes = bytes.saturating_add(spec.memory_bytes());
         let size = ByteSize(bytes.min(MAX_MEMORY_BYTES).next_multiple_of(MEMORY_UNIT_BYTES));
-        notes.push(format!(
-            "{}: it has {size} of memory, also for the files outside volumes; `mem_limit` changes that",
-            spec.name
-        ));
+        notes.push(format!("{}: it has {size} of memory; `mem_limit` changes that", spec.name));
     }
     spec.memory = Some(ByteSize(bytes.clamp(MIN_MEMORY_BYTES, MAX_MEMORY_BYTES).next_multiple_of(MEMORY_UNIT_BYTES)));
 }

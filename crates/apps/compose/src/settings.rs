@@ -6,8 +6,17 @@ use pollux_api::spec::{Machine, Net};
 use pollux_api::{ByteSize, Spec};
 use serde::de::DeserializeOwned;
 
-const KEYS: [&str; 8] =
-    ["cpu", "parallel-threads", "volume-size", "ip", "gateway", "allow-egress", "update", "protection"];
+const KEYS: [&str; 9] = [
+    "cpu",
+    "parallel-threads",
+    "no-code-patches",
+    "volume-size",
+    "ip",
+    "gateway",
+    "allow-egress",
+    "update",
+    "protection",
+];
 /// Keys of the specification, each with the Compose key that sets it.
 const REPLACED_KEYS: [(&str, &str); 4] =
     [("memory", "mem_limit"), ("cpus", "cpus"), ("stop-signal", "stop_signal"), ("stop-timeout", "stop_grace_period")];
@@ -43,6 +52,7 @@ pub(crate) fn apply(node: &Node, spec: &mut Spec) -> Parsed<()> {
     if let Machine::Native(native) = &mut spec.machine {
         native.cpu = node.get("cpu").map_or(Ok(native.cpu), |cpu| from_json(cpu, cpu.to_json()))?;
         native.parallel_threads = node.parse_key("parallel-threads")?.or(native.parallel_threads);
+        native.no_code_patches = node.parse_key("no-code-patches")?.unwrap_or(native.no_code_patches);
     }
     spec.follow_default_strategy(old_default_strategy);
     if let Some(destinations) = node.get("allow-egress") {

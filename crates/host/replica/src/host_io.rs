@@ -190,7 +190,7 @@ impl SystemIo {
 
     /// Attaches a disk.
     pub fn add_disk(&mut self, slot: SlotId, disk: DiskServer) {
-        if let Some(tracker) = disk.tracker() {
+        if let Some(tracker) = disk.tracker().filter(|tracker| !tracker.is_temporary()) {
             self.verifier.add_disk(tracker.clone());
         }
         self.disks.push((slot, disk));

@@ -32,6 +32,7 @@ pub mod host_io;
 mod host_settings;
 pub mod inspect;
 mod join;
+pub mod layer;
 pub mod machine;
 mod memory;
 mod orbit;

@@ -25,6 +25,7 @@ use crate::broker::Broker;
 use crate::confinement::{self, RoleFiles};
 use crate::exit::ReplicaExit;
 use crate::host_settings::HostSettings;
+use crate::layer::LayerFile;
 use crate::machine;
 use anyhow::{Context as _, Result};
 use context::ReplicaContext;
@@ -60,6 +61,7 @@ pub struct Replica {
     spec: Spec,
     role: StartAs,
     host: HostSettings,
+    layer: Option<LayerFile>,
     broker: Broker,
 }
 
@@ -86,8 +88,9 @@ impl Replica {
             crate::exit::record_aborts_in(state_dir.clone());
         }
         machine::factory(&spec).prepare_process(&spec)?;
+        let layer = LayerFile::create(&spec, host.state_dir.as_deref())?;
         let broker = confinement::confine_replica(&spec, &host, role.files())?;
-        Ok(Self { spec, role, host, broker })
+        Ok(Self { spec, role, host, layer, broker })
     }
 
     /// Runs the replica until the workload exits, the replica is stopped, or another replica has become the primary.
@@ -99,8 +102,8 @@ impl Replica {
     /// running replica is reported in the [`ReplicaExit`].
     pub fn run(self) -> Result<ReplicaExit> {
         // The broker is dropped last, because it removes the sockets.
-        let Self { broker: _broker, spec, role, host } = self;
-        let mut context = ReplicaContext::new(spec, host)?;
+        let Self { broker: _broker, spec, role, host, layer } = self;
+        let mut context = ReplicaContext::new(spec, host, layer)?;
         let (mut replicator, mut claim) = match &role {
             StartAs::Primary { await_backup, listen } => {
                 primary::start(&mut context, *await_backup, listen.as_deref())?

@@ -33,6 +33,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         DiskMode::Replicated => pollux_replication::DiskMode::Replicated,
         DiskMode::Shared => pollux_replication::DiskMode::Shared,
     });
+    let layer = crate::layer::slot(spec).map(|slot| (slot, pollux_replication::DiskMode::Replicated));
     ReplicaConfig {
         configured_strategy: protocol.strategy,
         allows_temporary_remus: spec.validate_strategy(StrategyKind::Remus).is_ok(),
@@ -42,7 +43,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
             Clock::Virtual => Pacing::Virtual,
         },
         follow_wall_clock: spec.boot_time.is_none(),
-        disk_modes: (0..=SlotId::MAX).zip(modes).collect(),
+        disk_modes: (0..=SlotId::MAX).zip(modes).chain(layer).collect(),
         digest_interval: protection.digest_interval.0,
         digest_interval_steps: 0,
     }

@@ -104,6 +104,8 @@ pub struct DiskImage {
     bytes: AtomicU64,
     shared: bool,
     read_only: bool,
+    /// See [`DiskImage::temporary`].
+    is_temporary: bool,
     /// The block size for direct I/O; `None` if I/O goes through the page cache.
     block_size: Option<u64>,
     /// `Some` after [`DiskImage::enable_dirty_map`], unless the map has failed.
@@ -190,11 +192,34 @@ impl DiskImage {
             bytes: bytes.into(),
             shared: false,
             read_only,
+            is_temporary: false,
             block_size: None,
             dirty_map: Mutex::default(),
             format: DiskFormat::Raw,
             flush_counter: Mutex::default(),
         })
+    }
+
+    /// Wraps a file that ends with this process. It is never synced, has no label and no other file beside it, and grows
+    /// as a volume does. Messages call it `name`.
+    ///
+    /// Fails if its length cannot be read.
+    pub fn temporary(file: File, name: &Path) -> io::Result<Self> {
+        Ok(Self { is_temporary: true, ..Self::from_file(file, name, false)? })
+    }
+
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.is_temporary
+    }
+
+    /// Returns whether a guest can make the image longer.
+    pub(crate) fn can_grow(&self) -> bool {
+        self.format == DiskFormat::Volume || self.is_temporary
+    }
+
+    /// Returns whether other files, such as a label, describe the writes to this image.
+    fn has_sidecars(&self) -> bool {
+        !self.shared && !self.read_only && !self.is_temporary
     }
 
     /// Declares what the image contains. The default is [`DiskFormat::Raw`].
@@ -221,7 +246,7 @@ impl DiskImage {
     /// Starts to count the flushes of a raw image that only this host writes. See [`crate::commit`].
     pub(crate) fn enable_flush_counter(&self) -> io::Result<()> {
         let mut counter = self.flush_counter();
-        if counter.is_none() && self.format == DiskFormat::Raw && !self.shared && !self.read_only {
+        if counter.is_none() && self.format == DiskFormat::Raw && self.has_sidecars() {
             *counter = FlushCounter::open(&self.path)?;
         }
         Ok(())
@@ -304,6 +329,9 @@ impl DiskImage {
     }
 
     fn reset_dirty_map(&self) {
+        if self.is_temporary {
+            return;
+        }
         let was_enabled = self.dirty_map().take().is_some();
         dirty_map::remove(&self.path);
         if was_enabled {
@@ -383,7 +411,8 @@ impl DiskImage {
 
     /// Returns the first data range at or after `from`, as reported by the file system. A block device has no
     /// holes.
-    pub(crate) fn next_data(&self, from: u64) -> Option<Range<u64>> {
+    #[must_use]
+    pub fn next_data(&self, from: u64) -> Option<Range<u64>> {
         let start = self.next_data_start(from)?;
         let end = rustix::fs::seek(&self.file, SeekFrom::Hole(start)).unwrap_or(self.bytes()).min(self.bytes());
         (start < end).then_some(start..end)
@@ -411,7 +440,7 @@ impl DiskImage {
     /// Opens or creates the dirty map for [`crate::resync`]. The image remains usable if this fails.
     pub(crate) fn enable_dirty_map(&self) {
         let mut dirty_map = self.dirty_map();
-        if dirty_map.is_none() && !self.shared && !self.read_only {
+        if dirty_map.is_none() && self.has_sidecars() {
             let opened = DirtyMapFile::open(&self.path, &self.file);
             *dirty_map = opened.unwrap_or_else(|error| self.discard_dirty_map(&error));
         }
@@ -485,6 +514,9 @@ impl DiskImage {
 
     /// Flushes all completed writes to stable storage.
     pub(crate) fn sync(&self) -> io::Result<()> {
+        if self.is_temporary {
+            return Ok(());
+        }
         self.file.sync_data()?;
         crate::undo::crash_point(Some(&self.path));
         Ok(())

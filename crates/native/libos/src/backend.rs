@@ -173,6 +173,26 @@ pub trait Backend {
         self.write(space, addr, from)
     }
 
+    /// Writes a part of a file into zeroed pages, as [`copy_segment`] does. The file stays unchanged until
+    /// [`Backend::forget_segments`], so a backend may share the bytes between address spaces.
+    ///
+    /// Fails as described at [`Backend`].
+    fn load_segment(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        segment: FileSegment,
+        read_file: &mut FileReader<'_>,
+    ) -> Result<(), OutOfMemory>;
+
+    /// Returns whether a segment can become code at `_addr` without any read of its file.
+    fn has_code(&self, _segment: FileSegment, _addr: u64) -> bool {
+        false
+    }
+
+    /// Announces that the file with this [`FileSegment::file`] changes. Existing copies keep their content.
+    fn forget_segments(&mut self, _file: u64) {}
+
     /// Announces that `_range` is an executable, private copy of an ELF file from `_file_offset` on. The backend may read
     /// the file's headers to tell code from data. This call follows every [`Backend::load_from_image`] of code.
     ///
@@ -294,4 +314,36 @@ pub trait Backend {
     /// Sets the floating-point and vector registers, or resets them if `fpstate` is empty. Returns `false` if the data
     /// is invalid.
     fn set_fpstate(&mut self, fpstate: &[u8]) -> bool;
+}
+
+/// A part of a file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileSegment {
+    /// Identifies the file, and is never 0.
+    pub file: u64,
+    /// The start in the file, which is that of a page.
+    pub offset: u64,
+    /// In bytes. The segment may extend beyond the end of the file.
+    pub len: u64,
+}
+
+/// Copies a part of a file to `addr`. Fails as [`Backend::write`] does.
+pub fn copy_segment(
+    backend: &mut dyn Backend,
+    space: AddressSpaceId,
+    addr: u64,
+    segment: FileSegment,
+    read_file: &mut FileReader<'_>,
+) -> Result<(), OutOfMemory> {
+    const CHUNK_BYTES: u64 = 64 << 10;
+    let mut buffer = alloc::vec![0; CHUNK_BYTES.min(segment.len) as usize];
+    for done in (0..segment.len).step_by(CHUNK_BYTES as usize) {
+        let chunk = &mut buffer[..CHUNK_BYTES.min(segment.len - done) as usize];
+        let len = read_file(backend, segment.offset + done, chunk);
+        if len == 0 {
+            break;
+        }
+        backend.write(space, addr + done, &chunk[..len])?;
+    }
+    Ok(())
 }

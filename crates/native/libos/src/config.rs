@@ -37,12 +37,16 @@ pub struct VolumeConfig {
     pub host_files: Option<Range<usize>>,
     /// Whether the start of the machine erases the files.
     pub is_ephemeral: bool,
+    /// Whether this is the *writable layer*: a blank disk without a mount, which holds the data of the files that the
+    /// containers write to their root file systems. Only the last volume can be.
+    #[serde(default)]
+    pub is_layer: bool,
 }
 
 /// The machine config. Equal configs produce identical initial states.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct LibosConfig {
-    /// The read-only `tar` archives and files to which the ranges in this config refer. Changes are kept in memory.
+    /// The read-only `tar` archives and files to which the ranges in this config refer.
     #[serde(skip, default = "crate::empty_root_image")]
     pub root: RootImage,
     /// From 1 to [`crate::container::MAX_CONTAINERS`].
@@ -64,12 +68,29 @@ pub struct LibosConfig {
     pub resolver: ResolverConfig,
     /// Kernel parameters by their dotted names. An invalid value has no effect.
     pub sysctls: BTreeMap<String, String>,
-    /// Persistent volumes.
+    /// The persistent volumes, and then the writable layer. Without a layer, all written files stay in memory.
     pub volumes: Vec<VolumeConfig>,
     /// Whether the port for Orbit tasks exists.
     pub has_orbit_port: bool,
     /// How much recent output the log keeps, in bytes.
     pub log_bytes: u32,
+    /// Whether the backend must run code without patches. The machine is then not deterministic.
+    #[serde(default)]
+    pub no_code_patches: bool,
+}
+
+impl LibosConfig {
+    /// Returns the index of the writable layer in [`LibosConfig::volumes`].
+    #[must_use]
+    pub fn layer_index(&self) -> Option<usize> {
+        self.volumes.last().filter(|last| last.is_layer).map(|_| self.volumes.len() - 1)
+    }
+
+    /// Returns the volumes without the writable layer.
+    #[must_use]
+    pub fn persistent_volumes(&self) -> &[VolumeConfig] {
+        &self.volumes[..self.layer_index().unwrap_or(self.volumes.len())]
+    }
 }
 
 impl core::fmt::Debug for LibosConfig {

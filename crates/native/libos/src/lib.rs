@@ -155,13 +155,15 @@ mod wait_queue;
 pub use abi::{RESERVED_ADDRESSES, Regs, USER_ADDRESSES};
 #[cfg(target_arch = "x86_64")]
 pub use backend::{
-    Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection,
-    SharedMemoryId, TaskId,
+    Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, FileSegment, MapChange, OutOfMemory, PAGE_CACHE,
+    Protection, SharedMemoryId, TaskId, copy_segment,
 };
 #[cfg(target_arch = "x86_64")]
 pub use fs::image::RootImageError;
 #[cfg(target_arch = "x86_64")]
 pub use fs::volume::growth::GrowthRequest;
+#[cfg(target_arch = "x86_64")]
+pub use fs::volume::layer::layer_disk_bytes;
 #[cfg(target_arch = "x86_64")]
 pub use id_map::IdMap;
 #[cfg(target_arch = "x86_64")]

@@ -8,7 +8,6 @@ mod sockets;
 use crate::abi::{KERNEL_RELEASE, Regs};
 use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::fs::file::{is_readable, is_writable};
-use crate::fs::volume::volume_of;
 use crate::ids::{Ino, container_of, first_pid};
 use crate::kernel::Libos;
 use crate::node::{Node, ProcessFile, Subject};
@@ -87,7 +86,7 @@ impl Libos {
             .unwrap_or_default()
     }
 
-    /// Volumes are excluded, because reading one may need a disk request. The first process of the running
+    /// Files on a disk are excluded, because reading one may need a disk request. The first process of the running
     /// thread's container must be able to reach the file.
     fn peek_file(&mut self, path: &str, offset: u64, len: u32, backend: &mut dyn Backend) -> Option<ByteBuf> {
         let container = self.tasks.current_container();
@@ -101,7 +100,7 @@ impl Libos {
             true,
         );
         let node = lookup.ok()?.existing_node().ok()?;
-        let ino = self.fs.ino_of(node).filter(|ino| volume_of(*ino).is_none())?;
+        let ino = self.fs.ino_of(node).filter(|&ino| self.fs.vfs().disk_of(ino).is_none())?;
         let mut bytes = alloc::vec![0; len.min(MAX_READ_BYTES) as usize];
         let len = self.fs.read_file(ino, offset, &mut bytes, backend).ok()?;
         bytes.truncate(len);

@@ -32,6 +32,7 @@ pub(crate) fn context() -> Context {
         volumes: Vec::new(),
         has_orbit_port: false,
         log_bytes: 4096,
+        no_code_patches: false,
     })
 }
 

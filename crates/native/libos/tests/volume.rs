@@ -12,6 +12,8 @@ mod disk;
 mod drive;
 #[path = "volume/durability.rs"]
 mod durability;
+#[path = "volume/layer.rs"]
+mod layer;
 #[path = "volume/new_content.rs"]
 mod new_content;
 

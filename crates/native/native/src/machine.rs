@@ -277,6 +277,18 @@ impl NativeMachine {
         self.libos_config.cpus
     }
 
+    /// Returns whether the guest's code runs without patches.
+    #[must_use]
+    pub fn has_no_code_patches(&self) -> bool {
+        self.libos_config.no_code_patches
+    }
+
+    /// Returns whether the last disk is the writable layer.
+    #[must_use]
+    pub fn has_layer(&self) -> bool {
+        self.libos_config.layer_index().is_some()
+    }
+
     /// Returns the slot and MAC address of the NIC.
     #[must_use]
     pub fn nic(&self) -> Option<(SlotId, [u8; 6])> {

@@ -36,6 +36,7 @@ pub struct MachineConfig {
     hardware: Hardware,
     has_orbit_port: bool,
     log_bytes: u32,
+    no_code_patches: bool,
 }
 
 impl MachineConfig {
@@ -54,6 +55,7 @@ impl MachineConfig {
             hardware: hardware.clone(),
             has_orbit_port: libos_config.has_orbit_port,
             log_bytes: libos_config.log_bytes,
+            no_code_patches: libos_config.no_code_patches,
         }
     }
 
@@ -72,6 +74,7 @@ impl MachineConfig {
             sysctls: self.sysctls,
             has_orbit_port: self.has_orbit_port,
             log_bytes: self.log_bytes,
+            no_code_patches: self.no_code_patches,
             volumes: self.volumes,
         };
         (libos_config, self.hardware)

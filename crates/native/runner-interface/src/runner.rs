@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 
 /// The version of everything that a replica and a runner share: the messages and logged events, the layouts of the
 /// mailbox and the memory file, and what the launcher sets up. `tests/golden/` records each version.
-pub const INTERFACE_VERSION: u32 = 7;
+pub const INTERFACE_VERSION: u32 = 8;
 /// The version of the state that a runner passes to another. A runner reads its own version, and the earlier ones
 /// from [`OLDEST_STATE_VERSION`] on.
 pub const STATE_VERSION: u32 = 2;

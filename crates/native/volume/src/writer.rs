@@ -127,6 +127,28 @@ impl VolumeWriter {
         }
     }
 
+    /// Creates an idle writer for a blank image that holds only data. Its only job is [`Self::commit_data`].
+    #[must_use]
+    pub fn without_log(geometry: Geometry) -> Self {
+        let mut space = FreeSpace::default();
+        space.add_holes(geometry.data_blocks());
+        let superblock = Superblock { geometry, ..Superblock::default() };
+        let tail = LogTail { sequence_number: 1, offset: 0 };
+        let position = LogPosition { superblock, slot: 0, tail, space, has_incomplete_transaction: false };
+        Self { job: Job::default(), ..Self::new(position, 1) }
+    }
+
+    /// Starts to write the stored data alone, and adopts `geometry`, to which the image has been extended. `released` is
+    /// as for [`Self::commit`].
+    pub fn commit_data(&mut self, released: Vec<Range<u64>>, geometry: Geometry) {
+        assert_eq!(self.state(), WriterState::Idle, "a job starts after the previous one");
+        self.job.ops.extend(self.data.drain(..));
+        self.job.ops.push_back(DiskOp::Flush);
+        self.job.released = released;
+        self.job.added = self.geometry().data_blocks().end..geometry.data_blocks().end;
+        self.superblock.geometry = geometry;
+    }
+
     /// Returns the sizes of the volume.
     #[must_use]
     pub fn geometry(&self) -> Geometry {

@@ -23,6 +23,7 @@ pub(crate) use preempt::BackgroundThread;
 
 use crate::clock::ClockReader;
 use crate::counter::Counters;
+use crate::hot_instruction::{HotInstruction, TrapCounts};
 use crate::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
 use crate::platform::Platform;
 use crate::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};
@@ -87,6 +88,8 @@ pub struct Core {
     cpu: Cpu,
     clock_reader: ClockReader,
     stubs: Stubs,
+    #[serde(default)]
+    trap_counts: TrapCounts,
     counters: Counters,
     costly_counters: Vec<preempt::CostlyCounter>,
     has_used_counter: bool,
@@ -158,6 +161,7 @@ impl Core {
             cpu,
             clock_reader: ClockReader::default(),
             stubs: Stubs::default(),
+            trap_counts: TrapCounts::default(),
             counters: Counters::default(),
             costly_counters: Vec::new(),
             has_used_counter: false,
@@ -537,6 +541,7 @@ impl Core {
                 self.enter_computation();
                 return false;
             }
+            0 if HotInstruction::decode_exit(trap.stub).is_some() => self.handle_patched_instruction(trap.stub),
             0 if trap.stub & COUNTER_STUB != 0 => {
                 self.count_step();
                 self.regs.pc = self.counters.next_pc(trap.stub, self.regs.pc);
@@ -585,7 +590,13 @@ impl Core {
                 if step.0 >= end {
                     return false;
                 }
-                if stub & COUNTER_STUB == 0 && Libos::reads_clock(regs) {
+                let hot = HotInstruction::decode_exit(stub);
+                let reads_clock = match hot {
+                    Some((HotInstruction::Pause, _)) if self.os.has_pending_work() => return false,
+                    Some((instruction, _)) => instruction != HotInstruction::Pause,
+                    None => stub & COUNTER_STUB == 0 && Libos::reads_clock(regs),
+                };
+                if reads_clock {
                     read_clock(&mut self.clock_reader, &mut self.platform, &mut self.os, step);
                 }
                 let now = self.platform.clock.time_at(step);
@@ -596,7 +607,10 @@ impl Core {
                     if !self.os.try_fast_poll(&mut fast_path_state, now) {
                         return false;
                     }
-                    regs.pc = self.counters.next_pc(stub, regs.pc);
+                    match hot {
+                        Some((instruction, _)) => instruction.write_results(regs, now, 0),
+                        None => regs.pc = self.counters.next_pc(stub, regs.pc),
+                    }
                 } else if self.os.try_fast_syscall(&mut fast_path_state, regs, now, store) {
                     regs.restart_pc = regs.pc.wrapping_sub(2);
                 } else {
@@ -604,7 +618,9 @@ impl Core {
                 }
                 self.platform.steps = step;
                 self.result_hash = fold_result(self.result_hash, regs);
-                if stub != 0 && stub & COUNTER_STUB == 0 {
+                if let Some((_, index)) = hot {
+                    regs.pc = Stubs::return_address(index);
+                } else if stub != 0 && stub & COUNTER_STUB == 0 {
                     regs.pc = Stubs::return_address(stub);
                 }
                 true
@@ -687,7 +703,8 @@ impl Core {
     fn patch_syscall_site(&mut self, site: u64) {
         let mut code = [0; BYTES_BEFORE + BYTES_FROM_SITE];
         let space = self.platform.space;
-        if !self.may_patch(space, site)
+        if !self.platform.patches_code()
+            || !self.may_patch(space, site)
             || self.platform.read(space, site.wrapping_sub(BYTES_BEFORE as u64), &mut code).is_err()
         {
             return;
@@ -714,14 +731,19 @@ impl Core {
         if self.state != RunState::Running {
             return false;
         }
+        let found = self.moved_copy_of(self.regs.pc);
+        found.inspect(|&pc| self.regs.pc = pc).is_some()
+    }
+
+    /// Returns the address of a stub's copy of the instruction at `pc`, if a patch has replaced that.
+    fn moved_copy_of(&mut self, pc: u64) -> Option<u64> {
         let space = self.platform.space;
         let platform = &mut self.platform;
         let read_jump = |at: u64| {
             let mut bytes = [0; 5];
             platform.read(space, at, &mut bytes).ok().map(|()| bytes)
         };
-        let found = self.stubs.redirect(self.regs.pc, read_jump);
-        found.inspect(|&pc| self.regs.pc = pc).is_some()
+        self.stubs.redirect(pc, read_jump)
     }
 
     /// Returns a digest of the state. It is valid only at a step boundary.

@@ -19,6 +19,7 @@
 
 use crate::call_counter::{self, CallCounters};
 use crate::code::new_decoder;
+use crate::generator::Generator;
 use crate::patch::{
     CS_PREFIX, INVALID_OPCODES, Patch, Stubs, distance, encode_jump, encode_leave, encode_store, stub_address,
 };
@@ -96,7 +97,7 @@ pub(crate) fn is_x87(code: &[u8]) -> bool {
 }
 
 /// Returns whether the instruction does the same at another address.
-fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
+pub(crate) fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
     instruction.flow_control() == FlowControl::Next
         && instruction.memory_base() != Register::EIP
         && !instruction.is_string_instruction()
@@ -173,27 +174,6 @@ pub(crate) fn is_traceable(instruction: &Instruction) -> bool {
         || matches!(instruction.mnemonic(), Pushf | Pushfq | Popf | Popfq | Iret | Iretd | Iretq | Syscall | Sysenter))
 }
 
-/// What has generated a process's code, as far as counters are concerned.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Generator {
-    Unknown,
-    HotSpot,
-    V8,
-    DotNet,
-}
-
-impl Generator {
-    /// Returns the compiler that a file with this name contains.
-    pub(crate) fn in_file(name: &[u8]) -> Option<Self> {
-        match name {
-            b"libjvm.so" => Some(Self::HotSpot),
-            b"libcoreclr.so" => Some(Self::DotNet),
-            b"node" | b"nodejs" | b"deno" => Some(Self::V8),
-            _ => name.starts_with(b"libnode.so").then_some(Self::V8),
-        }
-    }
-}
-
 /// Where an instruction is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
@@ -216,7 +196,7 @@ struct Candidate {
 
 /// The candidates for a counter among the instructions that a thread executes.
 pub(crate) struct Trace {
-    generator: Generator,
+    generator: Option<Generator>,
     /// Keyed by address and length.
     candidates: BTreeMap<(u64, usize), Candidate>,
     /// In generated code, the last instruction that has loaded each register from the thread's state.
@@ -231,7 +211,7 @@ pub(crate) struct Trace {
 }
 
 impl Trace {
-    pub(crate) fn new(generator: Generator) -> Self {
+    pub(crate) fn new(generator: Option<Generator>) -> Self {
         Self {
             generator,
             candidates: BTreeMap::new(),
@@ -273,16 +253,16 @@ impl Trace {
             if is_taken || is_movable {
                 self.count(candidate);
             }
-        } else if self.generator == Generator::V8 {
+        } else if self.generator == Some(Generator::V8) {
             if call_counter::is_v8_interrupt_check(instruction) {
                 self.v8_checks.insert(instruction.ip());
             }
             if self.is_near_v8_check(instruction.ip()) {
                 self.extend_run(instruction, candidate);
             }
-        } else if self.generator == Generator::DotNet && origin == Origin::SharedMemory {
+        } else if self.generator == Some(Generator::DotNet) && origin == Origin::SharedMemory {
             self.extend_run(instruction, candidate);
-        } else if self.generator == Generator::HotSpot && is_movable && reads_thread_state(instruction) {
+        } else if self.generator == Some(Generator::HotSpot) && is_movable && reads_thread_state(instruction) {
             if is_whole_poll(instruction) {
                 self.count(candidate);
             } else {
@@ -353,7 +333,7 @@ impl Trace {
 }
 
 /// Encodes an instruction with `rcx` or `ecx` and the operand at `addr`.
-fn encode_with_rcx(opcode: &[u8], addr: u32) -> Vec<u8> {
+pub(crate) fn encode_with_rcx(opcode: &[u8], addr: u32) -> Vec<u8> {
     [opcode, &[0x0c, 0x25], &addr.to_le_bytes()].concat()
 }
 
@@ -388,7 +368,7 @@ fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
 
 /// Returns `code`, which is at `site`, as it must be encoded at `to`. The instructions of a pair are too short to contain
 /// an address.
-fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
+pub(crate) fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
     let mut decoder = new_decoder(code, site);
     let instruction = decoder.decode();
     let mut moved = code.to_vec();
@@ -541,7 +521,7 @@ mod tests {
     fn pair_is_not_chosen_if_a_branch_leads_into_it() {
         let code = [SHORT[0], SHORT[1]].concat();
         let has_site = |counters: &Counters, branch: [u8; 2]| {
-            let mut trace = Trace::new(Generator::Unknown);
+            let mut trace = Trace::new(None);
             trace.avoid_known_targets(counters);
             for (addr, code) in [(SITE - 2, &branch[..]), (SITE, SHORT[0]), (SITE + 4, SHORT[1])] {
                 trace.add(&decode(code, addr), code, addr + code.len() as u64, Origin::File);
@@ -606,10 +586,10 @@ mod tests {
         let test: &[u8] = &[0x41, 0x85, 0x02];
         let compare: &[u8] = &[0x49, 0x3b, 0xa7, 0x50, 4, 0, 0];
         let other: &[u8] = &[0xb8, 1, 0, 0, 0];
-        assert_eq!(best(Generator::HotSpot, &[other, load, other, test]), Some(SITE + 16));
-        assert_eq!(best(Generator::HotSpot, &[other, compare]), Some(SITE + 16));
-        assert_eq!(best(Generator::HotSpot, &[test, other, load]), None);
-        assert_eq!(best(Generator::Unknown, &[load, test, compare]), None);
+        assert_eq!(best(Some(Generator::HotSpot), &[other, load, other, test]), Some(SITE + 16));
+        assert_eq!(best(Some(Generator::HotSpot), &[other, compare]), Some(SITE + 16));
+        assert_eq!(best(Some(Generator::HotSpot), &[test, other, load]), None);
+        assert_eq!(best(None, &[load, test, compare]), None);
     }
 
     #[test]
@@ -617,7 +597,7 @@ mod tests {
         // `add $1, %r11d`, `mov %r11, %rdi`, and a short jump to either.
         let code = [0x41, 0x83, 0xc3, 0x01, 0x49, 0x8b, 0xfb, 0xeb, 0];
         let best = |target| {
-            let mut trace = Trace::new(Generator::DotNet);
+            let mut trace = Trace::new(Some(Generator::DotNet));
             for (offset, next_pc) in [(0, SITE + 4), (4, SITE + 7), (7, target)] {
                 trace.add(
                     &decode(&code[offset..], SITE + offset as u64),
@@ -643,9 +623,9 @@ mod tests {
             trace.add(&decode(&load, addr), &load, addr + 7, Origin::PrivateMemory);
             trace.best(1, 1).is_some()
         };
-        assert!(has_site(Generator::V8, SITE + 100));
-        assert!(!has_site(Generator::V8, SITE + 2 * V8_CODE_DISTANCE));
-        assert!(!has_site(Generator::DotNet, SITE + 100));
+        assert!(has_site(Some(Generator::V8), SITE + 100));
+        assert!(!has_site(Some(Generator::V8), SITE + 2 * V8_CODE_DISTANCE));
+        assert!(!has_site(Some(Generator::DotNet), SITE + 100));
     }
 
     #[test]

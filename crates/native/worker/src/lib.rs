@@ -1,7 +1,8 @@
 //! The code that runs in the sandboxed workers of a native workload, beside the guest, and the launcher that starts them.
 //!
 //! `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall sites, `counter` makes loops take
-//! steps, and `code` finds non-deterministic instructions. `sys` holds all `unsafe` code.
+//! steps, `code` finds non-deterministic instructions, and `hot_instruction` makes frequent ones cheap. `sys` holds all
+//! `unsafe` code.
 //!
 //! The replica's side is `pollux-native`. Neither crate depends on the other. This one is empty unless the host is x86-64.
 #![cfg(target_arch = "x86_64")]
@@ -13,8 +14,10 @@ mod code;
 mod core;
 mod counter;
 mod file_writes;
+mod generator;
 mod host_clock;
 mod host_cpu;
+mod hot_instruction;
 mod lock;
 mod patch;
 mod peers;
@@ -64,6 +67,8 @@ pub fn patched_positions(file: &[u8]) -> (Vec<u64>, std::collections::BTreeSet<u
 /// Fuzzing entry point: scans `bytes` as an ELF file.
 #[doc(hidden)]
 pub fn fuzz_code(bytes: &[u8]) {
+    generator::Generator::in_file(&code::slice_reader(bytes));
+    hot_instruction::movable_instruction(bytes, bytes.len() / 2);
     for position in patched_positions(bytes).0 {
         assert!(matches!(bytes[position as usize - 1], 0x0f | 0xf3));
     }

@@ -18,7 +18,9 @@
 //! offset puts one of [`INVALID_OPCODES`] where the `cmp` started.
 
 use crate::code::instruction_len;
-use crate::sys::enter::{LEAVE_ADDRESS, PC_ADDRESS, STUB_INDEX_ADDRESS};
+use crate::counter::{encode_with_rcx, relocate};
+use crate::hot_instruction::HotInstruction;
+use crate::sys::enter::{LEAVE_ADDRESS, PC_ADDRESS, SCRATCH_ADDRESS, STUB_INDEX_ADDRESS};
 use crate::sys::memory::{HIGH_STUBS, LOW_STUBS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +29,8 @@ use std::ops::Range;
 /// Size of a stub. Its return path starts at `RETURN_OFFSET`.
 const STUB_BYTES: u64 = 64;
 const RETURN_OFFSET: u64 = 48;
+/// A return path ends with a jump.
+const MAX_MOVED_BYTES: usize = (STUB_BYTES - RETURN_OFFSET) as usize - 5;
 /// Bytes inspected before the `syscall` instruction, and from its start.
 pub(crate) const BYTES_BEFORE: usize = 24;
 pub(crate) const BYTES_FROM_SITE: usize = 8;
@@ -55,6 +59,9 @@ pub(crate) struct Stubs {
     /// Resume address and stub index of each suffix patch. Different programs may have different sites at one
     /// address.
     return_paths: BTreeSet<(u64, usize)>,
+    /// The stub indices of the hot instructions, keyed by the address and the bytes of the instruction after each.
+    #[serde(default)]
+    by_moved_instruction: BTreeMap<(u64, Vec<u8>), usize>,
     /// The last attempt to patch has failed for lack of a stub.
     #[serde(skip)]
     has_run_out: bool,
@@ -100,6 +107,11 @@ pub(crate) fn encode_store(addr: u32, value: u32) -> Vec<u8> {
 /// Encodes the jump that leaves guest code.
 pub(crate) fn encode_leave() -> Vec<u8> {
     [&[0xff, 0x24, 0x25], &LEAVE_ADDRESS.to_le_bytes()[..]].concat()
+}
+
+/// Encodes `movabs $pc, %rcx; mov %rcx, PC_ADDRESS`.
+fn encode_store_pc(pc: u64) -> Vec<u8> {
+    [&[0x48, 0xb9][..], &pc.to_le_bytes(), &encode_with_rcx(&[0x48, 0x89], PC_ADDRESS)].concat()
 }
 
 /// Returns the length of the first instruction if it uses only registers and can therefore be moved.
@@ -216,10 +228,8 @@ impl Stubs {
         };
         let stub = stub_address(stub_index);
         let pc = site + 2;
-        // `movabs $pc, %rcx; mov %rcx, PC_ADDRESS`. A real `syscall` also leaves the return address in
-        // `rcx`.
-        let mut bytes =
-            [&[0x48, 0xb9][..], &pc.to_le_bytes(), &[0x48, 0x89, 0x0c, 0x25], &PC_ADDRESS.to_le_bytes()].concat();
+        // A real `syscall` also leaves the return address in `rcx`.
+        let mut bytes = encode_store_pc(pc);
         if is_suffix_form {
             bytes.extend(encode_store(STUB_INDEX_ADDRESS, stub_index as u32));
         } else {
@@ -237,6 +247,42 @@ impl Stubs {
         self.used[stub_index] = true;
         self.by_site.insert((site, *code), stub_index as u64);
         Some(Patch { site: (addr, encode_jump(distance)), stub: (stub, bytes) })
+    }
+
+    /// Returns the patch for `instruction` at `site`, which `moved` follows, or `None` if it cannot be patched.
+    pub(crate) fn patch_instruction(&mut self, site: u64, instruction: HotInstruction, moved: &[u8]) -> Option<Patch> {
+        if moved.len() > MAX_MOVED_BYTES {
+            return None;
+        }
+        let pc = site + instruction.len() as u64;
+        let jump_at = pc - 2;
+        let key = (pc, [&[instruction as u8], moved].concat());
+        let index = match self.by_moved_instruction.get(&key) {
+            Some(&index) => index,
+            None => self.allocate(jump_at, true)?.0,
+        };
+        let stub = stub_address(index);
+        let mut bytes = encode_with_rcx(&[0x48, 0x89], SCRATCH_ADDRESS);
+        bytes.extend(encode_store_pc(pc));
+        bytes.extend(encode_store(STUB_INDEX_ADDRESS, instruction.encode_exit(index)));
+        bytes.extend(encode_leave());
+        bytes.resize(RETURN_OFFSET as usize, 0xcc);
+        bytes.extend(relocate(moved, pc, stub + RETURN_OFFSET)?);
+        bytes.extend(encode_jump(distance(stub + RETURN_OFFSET, pc)?));
+        let mut code = vec![CS_PREFIX; (jump_at - site) as usize];
+        code.extend(encode_jump(distance(jump_at, stub)?));
+        // `nop`s follow the jump, so that a later scan can decode the function.
+        code.resize(instruction.len() + moved.len(), 0x90);
+        self.used[index] = true;
+        self.by_moved_instruction.insert(key, index);
+        self.return_paths.insert((pc, index));
+        Some(Patch { site: (site, code), stub: (stub, bytes) })
+    }
+
+    /// Returns the address in the program that corresponds to `pc`, which may be the return path of a hot instruction.
+    pub(crate) fn original_pc(&self, pc: u64) -> u64 {
+        let moved = self.by_moved_instruction.iter().find(|(_, index)| Self::return_address(**index as u32) == pc);
+        moved.map_or(pc, |((original, _), _)| *original)
     }
 
     /// Returns the address of a stub's return path.

@@ -18,6 +18,7 @@ mod host_map;
 mod image_cache;
 mod objects;
 mod scan;
+mod shared_code;
 
 pub(crate) use copies::UnlockedCopies;
 pub(crate) use host_map::CONTROL_WORKER;
@@ -25,6 +26,7 @@ pub(crate) use host_map::CONTROL_WORKER;
 use pollux_runner_interface::memory_file::{CHUNK, PAGE, UnusedOffsets};
 use serde::{Deserialize, Serialize};
 
+use crate::generator::Generator;
 use crate::sys::memory::{self, GuestMemory, HIGH_STUBS, LOW_STUBS};
 use crate::sys::vectors::VectorState;
 use crate::tracking;
@@ -60,6 +62,12 @@ struct Region {
     was_writable: bool,
     /// The extent is copied before it is written, because other regions or `object` may use it.
     is_cow: bool,
+    /// The compiler that this code from an ELF file contains.
+    #[serde(default)]
+    generator: Option<Generator>,
+    /// The region is one patched page of a shared mapping.
+    #[serde(default)]
+    copy_of: Option<shared_code::CopiedPage>,
 }
 
 impl Split for Region {
@@ -69,6 +77,21 @@ impl Split for Region {
 }
 
 impl Region {
+    /// Returns private memory that has not been scanned.
+    fn new(offset: u64, protection: Protection) -> Self {
+        Self {
+            offset,
+            protection,
+            object: None,
+            is_scanned: false,
+            is_file_code: false,
+            was_writable: false,
+            is_cow: false,
+            generator: None,
+            copy_of: None,
+        }
+    }
+
     /// Returns the host protection. Code is executable only after scanning, and copy-on-write pages are
     /// read-only.
     fn effective_protection(&self) -> Protection {
@@ -113,11 +136,16 @@ pub(crate) struct Platform {
     extents: extents::Extents,
     cow: cow::CowState,
     image_cache: image_cache::ImageCache,
+    #[serde(default)]
+    shared_code: shared_code::SharedCode,
     has_several_spaces: bool,
     /// The machine has several CPUs.
     is_parallel: bool,
     #[serde(skip)]
     pending_copies: Option<copies::PendingCopies>,
+    /// See [`LibosConfig::no_code_patches`].
+    #[serde(default)]
+    no_code_patches: bool,
     /// The host can trap `cpuid`.
     has_cpuid_faulting: bool,
     /// Some code may contain `rdtsc` or `cpuid` without a patch.
@@ -176,11 +204,13 @@ impl Platform {
             extents: extents::Extents::new((LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start)),
             cow: cow::CowState::new(config.max_memory),
             image_cache: image_cache::ImageCache::new(config.max_memory),
+            shared_code: shared_code::SharedCode::default(),
             has_several_spaces: false,
             is_parallel: config.cpus > 1,
             pending_copies: None,
+            no_code_patches: config.no_code_patches,
             has_cpuid_faulting,
-            needs_faulting: false,
+            needs_faulting: config.no_code_patches,
             is_faulting_deferred: false,
             uncertain_pages: BTreeSet::new(),
             patched_at: None,
@@ -351,6 +381,21 @@ impl Platform {
     /// Returns whether the code at `addr` is from a file, so that a counter may be added there.
     pub(crate) fn is_file_code(&self, space: AddressSpaceId, addr: u64) -> bool {
         self.regions_of(space).and_then(|regions| regions.get(addr)).is_some_and(|(_, region)| region.is_file_code)
+    }
+
+    pub(crate) fn patches_code(&self) -> bool {
+        !self.no_code_patches
+    }
+
+    /// Returns the addresses within `distance` of `addr` that are in its region.
+    pub(crate) fn code_around(&self, addr: u64, distance: u64) -> Option<Range<u64>> {
+        let (range, _) = self.region_at(addr)?;
+        Some(range.start.max(addr.saturating_sub(distance))..range.end.min(addr + distance))
+    }
+
+    /// Returns the compiler that an address space has loaded, if it is a known one.
+    pub(crate) fn generator(&self, space: AddressSpaceId) -> Option<Generator> {
+        self.regions_of(space)?.iter().find_map(|(_, region)| region.generator)
     }
 
     /// Returns whether `addr` is in a mapping of a shared memory object.

@@ -38,7 +38,7 @@ pub struct RunArgs {
     /// Print the specification instead of running it
     #[arg(long)]
     dry_run: bool,
-    /// Check whether the program can start as a native workload, and list what it needs, instead of running it
+    /// List the files that the program needs as a native workload, and those that are missing, instead of running it
     #[arg(long, conflicts_with_all = ["detach", "dry_run", "record"])]
     check: bool,
     /// Record all inputs of a foreground workload in this file, for `pollux debug`
@@ -194,10 +194,12 @@ fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
         lines.push(format!("  note     {note} ({})", files.iter().cloned().collect::<Vec<_>>().join(", ")));
     }
     lines.extend(report.missing.iter().map(|missing| format!("  missing  {missing}")));
-    lines.push(match report.missing.is_empty() {
-        true => "The program can start. `pollux status` names the unsupported syscalls that it uses.".into(),
-        false => "The program cannot start. `pollux image build --native` makes a root file system.".into(),
-    });
+    if report.missing.is_empty() {
+        lines.push("No file is missing. Run the program: `pollux status` names its unsupported syscalls.".into());
+        lines.push("A program that checks its own code in memory needs `--no-code-patches`.".into());
+    } else {
+        lines.push("The program cannot start. `pollux image build --native` makes a root file system.".into());
+    }
     let lines: Vec<_> = lines.iter().map(|line| crate::output::sanitize(line)).collect();
     global.print(&report, lines.join("\n"))?;
     Ok(u8::from(!report.missing.is_empty()))

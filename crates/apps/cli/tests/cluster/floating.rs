@@ -183,7 +183,7 @@ fn unplugged_tap_is_reported_and_the_primary_hands_over() {
         (2, "eth1", ["nomaster", "master br0"]),
         (HUB, "eth1-2", ["down", "up"]),
     ] {
-        for (change, down) in [(fault, &[0][..]), (repair, &[])] {
+        for (change, down) in [(fault, &[1][..]), (repair, &[])] {
             network.ip(host, &format!("link set {link} {change}")).expect("run ip");
             eventually(&format!("the backup sees {link} {change}"), || {
                 (cluster.status(2).devices.nets_down == down).then_some(())

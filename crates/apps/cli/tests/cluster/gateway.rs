@@ -181,7 +181,7 @@ fn gateway_outlives_its_daemon_and_is_restarted() {
     let [_, backup] = cluster.wait_for_primary_and_backup();
     cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
     signal_process(gateway(&cluster, backup).expect("the gateway responds").pid, Signal::KILL);
-    eventually("the backup reports its network", || (cluster.status(backup).devices.nets_down == [0]).then_some(()));
+    eventually("the backup reports its network", || (cluster.status(backup).devices.nets_down == [1]).then_some(()));
     eventually("the daemon starts", || cluster.restart_host(backup).ok());
     eventually("the network is up", || cluster.status(backup).devices.nets_down.is_empty().then_some(()));
 }

@@ -16,7 +16,7 @@ const KINDS: [(&str, &[&str]); 32] = [
     ("pages", &["killed"]),
     ("shared_pages", &["killed"]),
     ("one_read", &["killed"]),
-    ("file", &["ENOSPC"]),
+    ("file", &["done"]),
     ("mapped_file", &["killed"]),
     ("names", &["ENOSPC"]),
     ("links", &["ENOSPC"]),

@@ -4,7 +4,7 @@
 //! `security` attacks on a daemon, `native` volumes, `gateway` the
 //! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
 //! `growth` the way from Podman to three hosts, `sessions` and `everyday` Docker's commands, `cpus` workloads with several CPUs,
-//! `connections` which connection survives what,
+//! `connections` which connection survives what, `computations` what programs do between syscalls,
 //! `lifecycle` restarts and shutdowns, `changes` changes that fail, `containment` what a workload may reach,
 //! `hostile_admin` what a specification can make a command do, `confinement` what a compromised process can do,
 //! `hostile_guest` the memory that it can take, `partitions` networks that lose some frames, and `wrong_disks` and
@@ -12,6 +12,8 @@
 
 #[cfg(target_arch = "x86_64")]
 mod changes;
+#[cfg(target_arch = "x86_64")]
+mod computations;
 #[cfg(target_arch = "x86_64")]
 mod confinement;
 #[cfg(target_arch = "x86_64")]

@@ -107,6 +107,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.snapshot", 0, [NotApplicable, TestedIn("snapshots.rs")]),
     ("machine.native.cpus", 0, [NotApplicable, Accepted("1.5")]),
     ("machine.native.parallel-threads", 0, [NotApplicable, TestedIn("cluster/cpus.rs")]),
+    ("machine.native.no-code-patches", 0, [NotApplicable, TestedIn("cluster/computations.rs")]),
     ("machine.native.cpu", 0, [NotApplicable, Accepted(r#""x86-64-v2""#)]),
     (
         "machine.native.orbit",
@@ -451,6 +452,7 @@ fn every_key_has_a_row() {
             "bind": [{ "target": "", "host": { "path": "" } }],
             "tmpfs": [{}],
             "parallel-threads": 1,
+            "no-code-patches": true,
             "runtime": { "stdin-open": true, "ulimits": { "NAME": { "soft": 0, "hard": 0 } } },
             "sysctls": { "NAME": "" },
             "resolver": { "search": [""] },

@@ -96,7 +96,8 @@ pub enum Condition {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Runtime {
-    /// Reaps orphaned processes, as an init process before the program would. The program remains PID 1.
+    /// Reaps orphaned processes, as an init process before the program would. The program remains PID 1, but
+    /// signals from its container have their default effect on it.
     pub init: bool,
     /// Gives the first process a terminal.
     pub tty: bool,

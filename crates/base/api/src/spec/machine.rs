@@ -80,7 +80,7 @@ impl Machine {
     #[must_use]
     pub fn can_replay(&self) -> bool {
         match self {
-            Self::Native(native) => native.cpu_count() <= 1,
+            Self::Native(native) => native.cpu_count() <= 1 && !native.no_code_patches,
             Self::Riscv(_) | Self::Kvm(_) => self.kind().can_replay(),
         }
     }
@@ -282,6 +282,10 @@ pub struct Native {
     /// is much slower for short requests. The default is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel_threads: Option<u32>,
+    /// Leaves the code in memory as it is in its files, for a program that checks it. Each syscall then costs a signal,
+    /// the strategy is `remus`, and the program sees the host's CPU.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_code_patches: bool,
     /// Writes each syscall to the replica's standard error.
     pub trace: bool,
     /// Adds the port for Orbit tasks.

@@ -15,8 +15,8 @@ pub struct Protection {
     pub backups: u8,
     /// Hosts for backups, best first.
     pub prefer: Vec<String>,
-    /// How the backup is kept identical. For `[machine.kvm]`, and for a native workload with `parallel-threads`, `remus` is
-    /// the default and the only choice.
+    /// How the backup is kept identical. For `[machine.kvm]`, and for a native workload with `parallel-threads` or
+    /// `no-code-patches`, `remus` is the default and the only choice.
     pub strategy: StrategyKind,
     /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
     pub epoch_length: Option<u32>,

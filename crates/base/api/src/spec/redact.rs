@@ -70,6 +70,7 @@ fn redact_native(native: &mut Native) {
         cpu: _,
         cpus: _,
         parallel_threads: _,
+        no_code_patches: _,
         trace: _,
         orbit: _,
         log_size: _,

@@ -126,6 +126,9 @@ impl Spec {
             cause,
             "use remus, or a native workload or a RISC-V VM",
         )?;
+        let has_patches = !matches!(&self.machine, Machine::Native(native) if native.no_code_patches);
+        let cause = "this strategy replays a log, and code without patches cannot be replayed";
+        ensure(is_remus || has_patches, key, cause, "use remus, or remove `no-code-patches`")?;
         let cause = "this strategy replays a log, and threads that run on several CPUs cannot be replayed";
         ensure(is_remus || self.machine.can_replay(), key, cause, "use remus, or no parallel threads")?;
         let cause = "remus keeps no log, from which a history is made";
@@ -200,12 +203,30 @@ impl Spec {
             "write at most the number of the host's cores",
         )?;
         if native.cpu_count() > 1 {
-            self.validate_parallel(native)?;
+            self.validate_without_replay(native, "several CPUs", "parallel-threads")?;
         }
-        let Native { snapshot, cpus, parallel_threads, trace, volumes, .. } = native.clone();
+        if native.no_code_patches {
+            self.validate_without_replay(native, "code without patches", "no-code-patches")?;
+            ensure(
+                matches!(native.cpu, super::CpuModel::Cluster | super::CpuModel::Host),
+                "machine.native.cpu",
+                "code without patches sees the host's CPU",
+                "remove it or `no-code-patches`",
+            )?;
+        }
+        let Native { snapshot, cpus, parallel_threads, no_code_patches, trace, volumes, .. } = native.clone();
         ensure(
             snapshot.is_none()
-                || *native == Native { snapshot, cpus, parallel_threads, trace, volumes, ..Native::default() },
+                || *native
+                    == Native {
+                        snapshot,
+                        cpus,
+                        parallel_threads,
+                        no_code_patches,
+                        trace,
+                        volumes,
+                        ..Native::default()
+                    },
             "machine.native.snapshot",
             "a snapshot continues the program that it holds",
             "remove the root file system, command, environment, user, working directory and CPU model",
@@ -218,15 +239,15 @@ impl Spec {
         self.validate_containers(native)
     }
 
-    /// Refuses what needs a deterministic machine.
-    fn validate_parallel(&self, native: &Native) -> ValidationResult {
+    /// Refuses what needs a deterministic machine. The key `setting` gives the workload `feature`.
+    fn validate_without_replay(&self, native: &Native, feature: &str, setting: &str) -> ValidationResult {
         for (is_set, key, cause) in [
             (self.history.is_some(), "history", "cannot be replayed"),
             (self.clock != Clock::Real, "clock", "runs in real time"),
             (self.rng_seed.is_some(), "rng-seed", "is not deterministic"),
             (native.orbit, "machine.native.orbit", "cannot run Orbit tasks"),
         ] {
-            ensure(!is_set, key, format!("a workload with several CPUs {cause}"), "remove it or `parallel-threads`")?;
+            ensure(!is_set, key, format!("a workload with {feature} {cause}"), format!("remove it or `{setting}`"))?;
         }
         Ok(())
     }

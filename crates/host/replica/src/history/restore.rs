@@ -25,13 +25,12 @@ use crate::control::termination::Cancellation;
 use crate::errors::error_line;
 use crate::history::recording::{RESTORE_CONTEXT, RecordingReader};
 use crate::history::snapshot;
+use crate::layer::{self, LayerFile};
 use crate::machine::snapshot_file;
-use crate::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
 use crate::machine::{self, AnyBuilder, AnyMachine};
 use anyhow::{Context, Result, anyhow, ensure};
 use pollux_api::spec::{Engine, Machine, SpecFile};
 use pollux_api::{Error, ErrorCode, SnapshotIndex, Spec};
-use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, RestoreBuilder};
 use pollux_replication::Divergence;
 use pollux_replication::replay::{Replay, ReplayProgress};
@@ -136,7 +135,10 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
         Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
         Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
     }
-    let base = State::of(&mut load_machine(&spec, &options.snapshot)?);
+    let mut machine = load_machine(&spec, &options.snapshot)?;
+    let base = State::of(&mut machine);
+    let layer_bytes = layer::disk_bytes(&spec, &machine.layout());
+    drop(machine);
     let recordings = recordings::find(&options.histories, options.name.as_deref())?;
     let mut restorer = Restorer {
         options,
@@ -147,6 +149,8 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
         recordings: &recordings,
         cancel,
         disks: Default::default(),
+        layer_bytes,
+        layer: None,
         rejected: Default::default(),
         furthest: Default::default(),
     };
@@ -176,11 +180,7 @@ fn builder(spec: &Spec) -> Result<AnyBuilder> {
 }
 
 fn load_machine(spec: &Spec, snapshot: &Path) -> Result<AnyMachine> {
-    let path = snapshot.join(snapshot_file::MACHINE_FILE);
-    let mut builder = builder(spec)?;
-    let invalid = || format!("cannot load snapshot {}", path.display());
-    read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
-    builder.finish().with_context(invalid)
+    snapshot_file::load_with(builder(spec)?, &snapshot.join(snapshot_file::MACHINE_FILE))
 }
 
 /// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
@@ -221,6 +221,9 @@ struct Restorer<'a> {
     recordings: &'a [Recording],
     cancel: &'a Cancellation,
     disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
+    /// The length of the snapshot's writable layer, and that disk as the replay has left it.
+    layer_bytes: Option<u64>,
+    layer: Option<DiskImage>,
     rejected: BTreeSet<Link>,
     /// The greatest [`Recording::end`] that a chain has reached.
     furthest: Option<(Icount, u64)>,
@@ -267,6 +270,12 @@ impl Restorer<'_> {
             fs::remove_file(path)?;
         }
         self.disks = copy_disks(self.options)?;
+        if let Some(bytes) = self.layer_bytes
+            && let Some(file) = LayerFile::create(&self.spec, Some(&self.options.directory))?
+        {
+            let image = self.layer.insert(file.blank_image(bytes)?);
+            layer::load(&self.options.snapshot.join(snapshot_file::MACHINE_FILE), image)?;
+        }
         Ok(())
     }
 
@@ -416,9 +425,10 @@ impl Restorer<'_> {
             if matches!(op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush) {
                 continue;
             }
-            let disk = self.disks.get(&slot);
-            let (path, image) = disk.with_context(|| format!("the snapshot has no disk {slot}"))?;
-            image.perform(&op).with_context(|| format!("cannot write to {}", path.display()))?;
+            let layer = if Some(slot) == layer::slot(&self.spec) { self.layer.as_ref() } else { None };
+            let image = layer.or(self.disks.get(&slot).map(|(_, image)| image));
+            let image = image.with_context(|| format!("the snapshot has no disk {slot}"))?;
+            image.perform(&op).with_context(|| format!("cannot write to {}", image.path().display()))?;
         }
         result.map_err(|divergence| {
             anyhow!("the replay differs from the history at icount {}: {}", divergence.icount, divergence.difference)
@@ -431,7 +441,7 @@ impl Restorer<'_> {
             image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
             paths.push(path);
         }
-        snapshot::save(machine, &paths, &self.options.directory, self.cancel).map(drop)
+        snapshot::save(machine, &paths, self.layer.as_ref(), &self.options.directory, self.cancel).map(drop)
     }
 }
 

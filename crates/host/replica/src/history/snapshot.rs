@@ -8,6 +8,7 @@ use crate::join::listener::{AuthenticatedPeer, ListenSocket, Listener};
 use crate::join::pairing::{self, BackupRequirements, ClaimLookup};
 use crate::join::receiver::Receiver;
 use crate::join::sender::SNAPSHOT_RECEIVED;
+use crate::layer::{self, LayerFile};
 use crate::machine::AnyMachine;
 use crate::machine::snapshot_file::{CHECKSUMS_FILE, MACHINE_FILE, checksum};
 use anyhow::{Context, Result, bail, ensure};
@@ -18,6 +19,7 @@ use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
 use pollux_machine::{DiskLayout, HeapMemory, SnapshotChunks};
 use pollux_replication::Event;
+use pollux_storage::image::DiskImage;
 use pollux_storage::label;
 use pollux_store::StoreUrl;
 use pollux_store::random::random_bytes;
@@ -81,14 +83,14 @@ pub fn create(
     in_new_directory(directory, || {
         let mut local = spec.clone();
         local.resolve_paths(directory);
-        let mut machine = receive(workload, &local, directory, options, cancel)?;
+        let (mut machine, layer) = receive(workload, &local, directory, options, cancel)?;
         // A restore to this time must not end before the snapshot.
         let time_ms = pollux_io::clock::wall_ms(
             pollux_io::clock::now().after(Duration::from_nanos(2 * pollux_types::WALL_CLOCK_PERIOD_NS)),
         );
         pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
         let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
-        let icount = save(&mut machine, &disks, directory, cancel)?;
+        let icount = save(&mut machine, &disks, layer.as_ref(), directory, cancel)?;
         let run = machine.boot_time_ns().unwrap_or(0);
         let index = SnapshotIndex { workload: spec.name.clone(), run, icount: icount.0, time_ms };
         pollux_fs::replace(&directory.join(INDEX_FILE), 0o600, &serde_json::to_vec(&index)?)?;
@@ -188,8 +190,9 @@ pub(crate) fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         Machine::Native(native) => {
             // The copies are volumes of their own.
             let volumes = native.volumes.iter().map(|volume| Volume { name: None, host: None, ..volume.clone() });
-            let parallel_threads = native.parallel_threads;
-            *native = Native { snapshot, parallel_threads, volumes: volumes.collect(), ..Native::default() };
+            let Native { parallel_threads, no_code_patches, .. } = *native;
+            *native =
+                Native { snapshot, parallel_threads, no_code_patches, volumes: volumes.collect(), ..Native::default() };
         }
         Machine::Riscv(vm) | Machine::Kvm(vm) => {
             *vm = VmSpec { kernel: None, initrd: None, bios: None, engine: None, snapshot, ..vm.clone() };
@@ -201,13 +204,14 @@ pub(crate) fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
     Ok(Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, nets, machine, protection, ..Spec::default() })
 }
 
+/// Returns the machine, and its writable layer.
 fn receive(
     workload: &WorkloadClient,
     spec: &Spec,
     directory: &Path,
     options: &SnapshotOptions,
     cancel: &Cancellation,
-) -> Result<AnyMachine> {
+) -> Result<(AnyMachine, Option<DiskImage>)> {
     // The secret is sent over the API, which only the workload's owner can use. It replaces the secret that a backup
     // would read from the store.
     let secret = Secret(random_bytes().context("cannot read random bytes")?);
@@ -240,11 +244,13 @@ fn receive(
     listener.set_busy(true);
     let store = &StoreUrl::Directory(directory.into());
     let stop = &cancel.events;
-    let (mut machine, _) =
-        Receiver { spec, store, allow_stale: &[], stop }.receive(&mut session, Box::new(HeapMemory))?;
+    let layer = LayerFile::create(spec, Some(directory))?;
+    let (mut machine, images) = Receiver { spec, layer: layer.as_ref(), store, allow_stale: &[], stop }
+        .receive(&mut session, Box::new(HeapMemory))?;
     // This refusal is the expected end of the handshake.
     let _ = session.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
-    Ok(machine)
+    let layer = images.into_iter().find(|(slot, _)| Some(*slot) == layer::slot(spec));
+    Ok((machine, layer.map(|(_, image)| image)))
 }
 
 /// Sends `request`, and returns the generation before it. The primary serves one copy at a time, so this waits for other
@@ -289,15 +295,21 @@ fn cancel_on_new_generation(workload: WorkloadClient, generation: u64, cancel: &
 pub(crate) fn save(
     machine: &mut AnyMachine,
     disks: &[PathBuf],
+    layer: Option<&DiskImage>,
     directory: &Path,
     cancel: &Cancellation,
 ) -> Result<Icount> {
     let path = directory.join(MACHINE_FILE);
     let error_context = || format!("cannot write {}", path.display());
     let mut file = outfile::create(&path, Content::Snapshot)?;
+    let mut machine_bytes = 0;
     for chunk in SnapshotChunks::new(machine) {
         cancel.check()?;
         file.write_all(&chunk).with_context(error_context)?;
+        machine_bytes += chunk.len() as u64;
+    }
+    if let Some(image) = layer {
+        layer::save(image, &mut file, machine_bytes, || cancel.check()).with_context(error_context)?;
     }
     file.sync_all().with_context(error_context)?;
     extend_images(disks, &machine.layout().disks)?;

@@ -4,6 +4,7 @@ use crate::election::claim::check_labels;
 use crate::errors::error_line;
 use crate::host_io::devices::{self, Images};
 use crate::join::pairing::{BackupHost, LocalDisk, PairingSession};
+use crate::layer::LayerFile;
 use crate::machine::{self, AnyMachine};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::LabelId;
@@ -40,6 +41,8 @@ pub(crate) fn offered_spec(hello: &Hello) -> Result<Spec> {
 pub(crate) struct Receiver<'a> {
     /// Names this host's images. Replicated images that do not exist are created.
     pub(crate) spec: &'a Spec,
+    /// For a native workload.
+    pub(crate) layer: Option<&'a LayerFile>,
     /// Written into the labels of the images.
     pub(crate) store: &'a StoreUrl,
     pub(crate) allow_stale: &'a [LabelId],
@@ -95,7 +98,8 @@ impl Transfer<'_> {
         offered_spec(&self.hello)?;
         let (sender, opened) = channel();
         let sizes: Vec<u64> = self.hello.disks.iter().map(|disk| disk.bytes).collect();
-        let open = move || sender.send(create_images(&spec, &sizes).and_then(|()| devices::open_disks(&spec)));
+        let layer = self.receiver.layer.cloned();
+        let open = move || sender.send(open_all(&spec, layer, &sizes));
         std::thread::Builder::new().name("disks".into()).spawn(open)?;
         loop {
             match opened.recv_timeout(POLL_INTERVAL) {
@@ -105,6 +109,18 @@ impl Transfer<'_> {
             }
         }
     }
+}
+
+/// Opens the disks for a primary whose own have `sizes`, by slot.
+fn open_all(spec: &Spec, layer: Option<LayerFile>, sizes: &[u64]) -> Result<Images> {
+    create_images(spec, sizes)?;
+    let mut images = devices::open_disks(spec)?;
+    if let Some(layer) = layer
+        && let Some(&bytes) = sizes.get(usize::from(layer.slot))
+    {
+        images.push((layer.slot, layer.blank_image(bytes)?));
+    }
+    Ok(images)
 }
 
 /// Creates sparse images with the sizes of the primary's disks.
@@ -129,11 +145,12 @@ fn create_blank_image(path: &Path, bytes: u64) -> Result<()> {
 impl BackupHost for Transfer<'_> {
     fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String> {
         self.images = self.open_images().map_err(|error| refusal_message(&error))?;
-        let disks = self.images.iter().zip(self.receiver.spec.machine.disks());
-        let local_disks = disks.map(|((slot, image), disk)| LocalDisk {
+        // The writable layer is not in the specification.
+        let disks = self.receiver.spec.machine.disks();
+        let local_disks = self.images.iter().map(|(slot, image)| LocalDisk {
             slot: *slot,
-            shared: disk.mode == DiskMode::Shared,
-            read_only: disk.readonly,
+            shared: image.is_shared(),
+            read_only: disks.get(usize::from(*slot)).is_some_and(|disk| disk.readonly),
             bytes: self.new_size(*slot, image).unwrap_or(image.bytes()),
             content_hash: None,
         });

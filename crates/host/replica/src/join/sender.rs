@@ -120,9 +120,11 @@ impl Worker {
     }
 
     fn hello(&self, spec: &Spec, generation: Generation) -> Result<Hello, String> {
-        let disks = self.layout.disks.iter().zip(spec.machine.disks()).map(|(disk_layout, disk)| DiskInfo {
+        // The writable layer is not in the specification.
+        let specified = spec.machine.disks();
+        let disks = self.layout.disks.iter().map(|disk_layout| DiskInfo {
             slot: disk_layout.slot,
-            shared: disk.mode == DiskMode::Shared,
+            shared: specified.get(usize::from(disk_layout.slot)).is_some_and(|disk| disk.mode == DiskMode::Shared),
             // A volume may have been resized.
             bytes: self
                 .disks

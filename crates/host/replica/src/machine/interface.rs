@@ -29,7 +29,11 @@ pub trait HostedMachine: CowSnapshot + Any {
     fn nics(&self) -> Vec<(SlotId, [u8; 6])>;
     /// Returns the orbit port, through which the guest calls functions that run in a forked VM, and the closure that
     /// runs such a call. `None` if the machine has no such port.
-    fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
+    fn orbit_runner(
+        &self,
+        spec: &Spec,
+        layer: Option<&crate::layer::LayerFile>,
+    ) -> Option<(ConsoleId, Runner<AnyMachine>)>;
     /// Connects the machine to the replication loop. Fails if this host could not run it.
     fn attach(&mut self, _io: &SystemIo) -> Result<()> {
         Ok(())
@@ -194,6 +198,10 @@ pub fn require_determinism(machine: &pollux_api::spec::Machine, action: &str) ->
     require_replay(machine.kind(), action)?;
     if machine.can_replay() {
         return Ok(());
+    }
+    if matches!(machine, pollux_api::spec::Machine::Native(native) if native.no_code_patches) {
+        let message = format!("cannot {action}: code without patches cannot be replayed");
+        return Err(Error::new(ErrorCode::Unsupported, message).hint("use `pollux observe`"));
     }
     let message = format!("cannot {action}: threads that run on several CPUs cannot be replayed");
     Err(Error::new(ErrorCode::Unsupported, message).hint("use `pollux observe`, or run the workload with one CPU"))

@@ -61,7 +61,7 @@ impl HostedMachine for KvmMachine {
         hardware::nics(&self.config().devices)
     }
 
-    fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+    fn orbit_runner(&self, _: &Spec, _: Option<&crate::layer::LayerFile>) -> Option<(ConsoleId, Runner<AnyMachine>)> {
         None
     }
 

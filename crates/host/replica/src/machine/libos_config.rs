@@ -10,7 +10,7 @@ use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::container::{
     Condition, ContainerConfig, Dependency, Hook, MountConfig, MountSource, ResourceLimit, RestartPolicy, TmpfsConfig,
 };
-use pollux_libos::{LibosConfig, NicConfig, ResolverConfig, VolumeConfig};
+use pollux_libos::{LibosConfig, NicConfig, ResolverConfig, VolumeConfig, layer_disk_bytes};
 use pollux_native::Image;
 use pollux_types::SlotId;
 use std::io::IsTerminal;
@@ -118,12 +118,15 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, &bytes))| {
         let host_files = files.volumes[usize::from(slot)].map(|index| files.range(index));
         let mount_path = volume.mount_point().into_bytes();
-        VolumeConfig { slot, bytes, mount_path, host_files, is_ephemeral: volume.ephemeral }
+        VolumeConfig { slot, bytes, mount_path, host_files, is_ephemeral: volume.ephemeral, is_layer: false }
     });
+    let mut volumes = Vec::from_iter(volumes);
+    let slot = volumes.len() as SlotId;
+    volumes.push(VolumeConfig { slot, bytes: layer_disk_bytes(), is_layer: true, ..VolumeConfig::default() });
     for name in native.sysctls.keys().filter(|name| !spec::sysctl_has_effect(name)) {
         tracing::warn!("the kernel parameter {name} has no effect");
     }
-    let nic = |mac| NicConfig { slot: disk_bytes.len() as SlotId, mac, address: None };
+    let nic = |mac| NicConfig { slot: slot + 1, mac, address: None };
     let config = LibosConfig {
         root: files.image.clone(),
         containers,
@@ -140,8 +143,9 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
             .map(|(index, net)| nic(net.mac(&spec.name, index))),
         resolver: resolver_config(&native.resolver, spec, hostname),
         sysctls: native.sysctls.clone(),
-        volumes: volumes.collect(),
+        volumes,
         has_orbit_port: native.orbit,
+        no_code_patches: native.no_code_patches,
         log_bytes: native.log_size.map_or(OutputLog::DEFAULT_CAPACITY as u32, |size| size.0 as u32),
     };
     Ok((config, files.image))

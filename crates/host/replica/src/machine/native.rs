@@ -8,6 +8,7 @@ use super::libos_config::{BootFiles, libos_config};
 use super::snapshot_file::load_machine;
 use crate::exit;
 use crate::host_io::SystemIo;
+use crate::layer::LayerFile;
 use crate::orbit::Runner;
 use anyhow::{Result, ensure};
 use pollux_api::spec::{CpuModel, Native};
@@ -57,9 +58,9 @@ impl MachineFactory for Native {
             CpuModel::V2 => pollux_native::CpuModel::V2,
             CpuModel::V3 => pollux_native::CpuModel::V3,
         };
-        let limit = if self.cpu == CpuModel::Host { None } else { common_cpu.cloned() };
+        let limit = if self.cpu == CpuModel::Host || self.no_code_patches { None } else { common_cpu.cloned() };
         let mut machine = match &self.snapshot {
-            Some(path) => restore(path, spec, self.cpu_count(), disk_bytes)?,
+            Some(path) => restore(path, spec, self, disk_bytes)?,
             None => {
                 let (config, root) = libos_config(self, spec, disk_bytes)?;
                 NativeMachine::new(config, root, pollux_native::CpuChoice { model, limit })?
@@ -92,14 +93,21 @@ impl MachineFactory for Native {
 }
 
 /// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.
-fn restore(path: &Path, spec: &Spec, cpus: u32, disk_bytes: &[u64]) -> Result<NativeMachine> {
+fn restore(path: &Path, spec: &Spec, native: &Native, disk_bytes: &[u64]) -> Result<NativeMachine> {
     let mut machine: NativeMachine = load_machine(path)?;
     let MachineLayout { memory_bytes, disks, .. } = Restore::layout(&machine);
-    let volumes = disks.iter().map(|disk| disk.bytes).collect::<Vec<_>>();
+    let volumes = disks.iter().take(disks.len() - usize::from(machine.has_layer()));
+    let volumes = volumes.map(|disk| disk.bytes).collect::<Vec<_>>();
     let nics = machine.nics().len();
     let has_memory = spec.memory.is_none() || memory_bytes == spec.memory_bytes();
     ensure!(has_memory, snapshot_mismatch(path, "memory in bytes is", &memory_bytes));
-    ensure!(machine.cpu_count() == cpus, snapshot_mismatch(path, "number of CPUs is", &machine.cpu_count()));
+    let cpus = machine.cpu_count();
+    ensure!(cpus == native.cpu_count(), snapshot_mismatch(path, "number of CPUs is", &cpus));
+    let no_code_patches = machine.has_no_code_patches();
+    ensure!(
+        no_code_patches == native.no_code_patches,
+        snapshot_mismatch(path, "`no-code-patches` is", &no_code_patches)
+    );
     ensure!(volumes == disk_bytes, snapshot_mismatch(path, "volume sizes in bytes are", &volumes));
     ensure!(nics == spec.interface_count(), snapshot_mismatch(path, "number of interfaces is", &nics));
     machine.apply(&Input::Entropy { slot: 0, request: 0, bytes: rng_seed(spec)?.into() });
@@ -115,9 +123,9 @@ impl HostedMachine for NativeMachine {
         self.nic().into_iter().collect()
     }
 
-    fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+    fn orbit_runner(&self, spec: &Spec, layer: Option<&LayerFile>) -> Option<(ConsoleId, Runner<AnyMachine>)> {
         (self.console_capacity(ORBIT_CONSOLE) > 0)
-            .then(|| (ORBIT_CONSOLE, super::orbit::native_runner(spec.machine.disks())))
+            .then(|| (ORBIT_CONSOLE, super::orbit::native_runner(spec.machine.disks(), layer.cloned())))
     }
 
     fn guest_process(&mut self) -> Option<&mut dyn GuestProcess> {

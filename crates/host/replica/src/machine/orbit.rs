@@ -3,6 +3,7 @@
 //! `crate::orbit` decides when to fork, and `pollux_replay::orbit` runs the task.
 
 use super::interface::AnyMachine;
+use crate::layer::LayerFile;
 use crate::machine::engine;
 use crate::machine::readonly_disks::ReadOnlyDisks;
 use crate::orbit::{Job, Runner, Turn};
@@ -18,6 +19,7 @@ use pollux_sandbox::Sandbox;
 use pollux_types::{ConsoleId, SlotId};
 use std::any::Any;
 use std::mem::ManuallyDrop;
+use std::os::fd::AsRawFd;
 
 pub(super) fn riscv_runner(port: ConsoleId, riscv: VmSpec) -> Runner<AnyMachine> {
     Box::new(move |machine| {
@@ -33,16 +35,18 @@ pub(super) fn riscv_runner(port: ConsoleId, riscv: VmSpec) -> Runner<AnyMachine>
 }
 
 /// The task runs in a sandboxed worker, which is killed with the forked child.
-pub(super) fn native_runner(disks: Vec<Disk>) -> Runner<AnyMachine> {
+pub(super) fn native_runner(disks: Vec<Disk>, layer: Option<LayerFile>) -> Runner<AnyMachine> {
     Box::new(move |machine| {
         let native = (&mut **machine as &mut dyn Any).downcast_mut::<NativeMachine>();
         let source = native.ok_or(std::io::ErrorKind::Unsupported)?.pause_for_fork()?;
-        let kept_fds = source.fds();
+        let mut kept_fds = source.fds();
+        kept_fds.extend(layer.iter().map(|layer| layer.file.as_raw_fd()));
         let disks = disks.clone();
+        let layer = layer.clone();
         let run = move |turn: Turn<'_>| {
             let start = source.copy()?;
             let limits = turn.wait()?;
-            let mut copy = ManuallyDrop::new(open_disks(&disks)?.isolate(start()?));
+            let mut copy = ManuallyDrop::new(open_disks(&disks)?.with_layer(layer).isolate(start()?));
             // The guest library forks, so each page that the task writes is a new one.
             let before = copy.machine().allocated_bytes();
             Ok(orbit::run(&mut copy, ORBIT_CONSOLE, limits, |machine| {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Open image files, by slot.
 #[derive(Clone)]
-pub struct ReadOnlyDisks(Arc<BTreeMap<SlotId, File>>);
+pub struct ReadOnlyDisks(BTreeMap<SlotId, Arc<File>>);
 
 impl ReadOnlyDisks {
     /// Opens the image of each slot for reading.
@@ -21,9 +21,14 @@ impl ReadOnlyDisks {
     /// Fails if an image cannot be opened, and names it.
     pub fn open(paths: impl Iterator<Item = (SlotId, PathBuf)>) -> Result<Self> {
         let open = |(slot, path): (SlotId, PathBuf)| {
-            Ok((slot, File::open(&path).with_context(|| format!("cannot open {}", path.display()))?))
+            Ok((slot, Arc::new(File::open(&path).with_context(|| format!("cannot open {}", path.display()))?)))
         };
-        Ok(Self(Arc::new(paths.map(open).collect::<Result<_>>()?)))
+        Ok(Self(paths.map(open).collect::<Result<_>>()?))
+    }
+
+    pub(super) fn with_layer(mut self, layer: Option<crate::layer::LayerFile>) -> Self {
+        self.0.extend(layer.map(|layer| (layer.slot, layer.file)));
+        self
     }
 
     /// Lets a copy of a native machine run on these volumes, without external I/O.

@@ -102,7 +102,11 @@ impl HostedMachine for RiscvMachine {
         hardware::nics(&self.config().devices)
     }
 
-    fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+    fn orbit_runner(
+        &self,
+        spec: &Spec,
+        _: Option<&crate::layer::LayerFile>,
+    ) -> Option<(ConsoleId, Runner<AnyMachine>)> {
         let slot = self.config().devices.iter().position(|device| *device == DeviceConfig::OrbitPort)?;
         let (port, MachineSpec::Riscv(riscv)) = (ConsoleId::Virtio(slot as SlotId), &spec.machine) else {
             return None;

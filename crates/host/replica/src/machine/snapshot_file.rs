@@ -24,12 +24,17 @@ pub fn load_machine<M: Restore>(path: &Path) -> Result<M> {
     load_with(M::builder(Box::new(HeapMemory)), path)
 }
 
-pub(super) fn load_with<B: RestoreBuilder>(mut builder: B, path: &Path) -> Result<B::Machine> {
+pub(crate) fn load_with<B: RestoreBuilder>(mut builder: B, path: &Path) -> Result<B::Machine> {
     let invalid = |error: B::Error| {
         let message = format!("cannot load snapshot {}: {error}", path.display());
         anyhow!(Error::new(ErrorCode::Failed, message).with_hint_of(&error))
     };
-    read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
+    let mut remaining = crate::layer::machine_bytes(path).unwrap_or(u64::MAX);
+    read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| {
+        let len = remaining.min(chunk.len() as u64);
+        remaining -= len;
+        if len == 0 { Ok(()) } else { builder.push(&chunk[..len as usize]).map_err(invalid) }
+    })?;
     builder.finish().map_err(invalid)
 }
 

@@ -98,7 +98,9 @@ fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingS
     };
     let allow_stale = &context.host.allow_stale;
     let stop = &context.io.sender();
-    let (machine, images) = Receiver { spec: &context.spec, store, allow_stale, stop }.receive(&mut session, source)?;
+    let layer = context.layer.as_ref();
+    let (machine, images) =
+        Receiver { spec: &context.spec, layer, store, allow_stale, stop }.receive(&mut session, source)?;
     context.spec = context.spec.clone().with_settings_of(offered?);
     context.io.status.set_spec(&context.spec);
     Ok(ReceivedWorkload { session, machine, images, memory })

@@ -16,6 +16,7 @@ use crate::host_settings::HostSettings;
 use crate::inspect::Inspector;
 use crate::join::machine_copy::{CopyHandle, MachineCopier};
 use crate::join::sender::{self, Identity};
+use crate::layer::LayerFile;
 use crate::machine::{self, AnyMachine};
 use crate::orbit::Orbits;
 use crate::publish::EmbeddedSwitch;
@@ -39,6 +40,7 @@ const LOGGED_OUTPUT_BYTES: usize = 2000;
 pub(crate) struct ReplicaContext {
     pub(crate) spec: Spec,
     pub(crate) host: HostSettings,
+    pub(crate) layer: Option<LayerFile>,
     pub(crate) io: SystemIo,
     pub(crate) switch: Option<EmbeddedSwitch>,
     run_loop: RunLoop,
@@ -53,7 +55,7 @@ pub(crate) struct ReplicaContext {
 impl ReplicaContext {
     /// Starts the API server and the signal handler. No device is opened yet, so a duplicate name fails
     /// without side effects.
-    pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
+    pub(crate) fn new(spec: Spec, host: HostSettings, layer: Option<LayerFile>) -> Result<Self> {
         let mut io = SystemIo::new()?;
         io.exchange.policy = host.policy.clone();
         io.exchange.state_dir = host.state_dir.clone();
@@ -97,7 +99,7 @@ impl ReplicaContext {
                 _ => Error::new(ErrorCode::Failed, message),
             }
         })?;
-        let growth = super::volume_growth::VolumeGrowth::start(&spec, status.clone())?;
+        let growth = super::volume_growth::VolumeGrowth::start(&spec, layer.clone(), status.clone())?;
         crate::history::schedule::spawn(status)?;
         let run_loop =
             RunLoop { copier, inspector, history: HistoryWriter::new(&spec), orbits: None, growth, upgrades, sessions };
@@ -106,6 +108,7 @@ impl ReplicaContext {
         Ok(Self {
             spec,
             host,
+            layer,
             io,
             switch,
             run_loop,
@@ -141,7 +144,7 @@ impl ReplicaContext {
     /// Runs the replication loop until it finishes. Returns its outcome, and the exit status for the process.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> (Outcome, ReplicaExit) {
         self.io.status.lock().timeline.started_ns = clock::now().0;
-        let orbit_runner = replicator.machine().orbit_runner(&self.spec);
+        let orbit_runner = replicator.machine().orbit_runner(&self.spec, self.layer.as_ref());
         self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, replicator, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
         let exit = crate::exit::report(&outcome);

@@ -8,6 +8,7 @@ use crate::host_io::devices::{self, Images};
 use crate::host_io::recorder::Recorder;
 use crate::join::listener::{ListenSocket, Listener};
 use crate::join::pairing::{self, PairingError, PairingFailure, PrimaryHost};
+use crate::layer;
 use crate::machine::{self, AnyMachine};
 use crate::publish::EmbeddedSwitch;
 use crate::replica::context::ReplicaContext;
@@ -91,7 +92,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     let factory = machine::factory(&context.spec);
     crate::machine::snapshot_file::check_disks(&spec)?;
     factory.create_disks()?;
-    let images: Images = devices::open_disks(&spec)?;
+    let mut images: Images = devices::open_disks(&spec)?;
     let host = &mut context.host;
     let store = host.store.is_some().then(ReplicaStore::open).transpose()?;
     let claim = store.map(|store| ElectionState::find(store, &spec.name, host.new_process_name()));
@@ -112,6 +113,15 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     }
     let disk_bytes: Vec<u64> = images.iter().map(|(_, image)| image.bytes()).collect();
     let mut machine = factory.boot(&spec, &disk_bytes, host.common_cpu.as_ref())?;
+    if let Some(file) = &context.layer
+        && let Some(bytes) = layer::disk_bytes(&spec, &machine.layout())
+    {
+        let image = file.blank_image(bytes)?;
+        if let Some(snapshot) = spec.machine.snapshot() {
+            layer::load(snapshot, &image)?;
+        }
+        images.push((file.slot, image));
+    }
     machine.attach(&context.io)?;
     devices::attach_disks(&spec, images, &mut context.io)?;
     devices::attach_nets(machine.nics(), &spec, host, &mut context.io)?;

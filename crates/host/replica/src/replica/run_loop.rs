@@ -52,6 +52,8 @@ impl RunLoop {
         let mut status_at = 0;
         let mut detector = BottleneckDetector::default();
         let mut stall_log_limiter = RateLimiter::default();
+        // A program may ask for the free space of its root file system at once.
+        poll_growth(growth, replicator, io);
         loop {
             let iteration_start = clock::now().0;
             let is_primary = matches!(replicator, Replicator::Primary(_));

@@ -1,10 +1,12 @@
 //! Lets the volumes of a native workload that have no size grow, as far as the hosts have space, and shrink again.
+//! The writable layer grows in the same way, as far as the primary's host has space. No host promises it any.
 //!
 //! The primary tells the guest each volume's *headroom*, and grants the resizes that the guest then requests. Both are
 //! logged inputs. The guest repeats its request until it is answered, so a new primary needs no state of the old one.
 //! [`pollux_api::space`] has the rules.
 
 use crate::host_io::SystemIo;
+use crate::layer::LayerFile;
 use crate::status::SharedStatus;
 use pollux_api::{Spec, space};
 use pollux_native::{ControlEvent, VolumeResize};
@@ -31,6 +33,8 @@ const IMAGE_FACTOR: u64 = 3;
 struct Measured {
     slot: SlotId,
     image: PathBuf,
+    /// The writable layer has this file instead of an image.
+    layer: Option<LayerFile>,
     grows: bool,
     stored_capacity: AtomicU64,
     /// A larger capacity that this primary has granted, and that the image does not have yet; or 0.
@@ -59,6 +63,12 @@ fn measure(volumes: &[Measured], status: &SharedStatus) {
     let mut total_capacity = 0;
     let mut promise = space::Promise::default();
     for volume in volumes {
+        if let Some(layer) = &volume.layer {
+            // An image is more than twice as long as its capacity.
+            let (image_bytes, allocated) = layer.file.metadata().map_or((0, 0), |it| (it.len(), it.blocks() * 512));
+            promise.add_disk(space::volume_bytes(volume.capacity().max(image_bytes / 2)), allocated);
+            continue;
+        }
         let capacity = read_capacity(&volume.image).unwrap_or(volume.capacity());
         volume.stored_capacity.store(capacity, Ordering::SeqCst);
         // This fails if the image has yet to get the granted capacity.
@@ -70,12 +80,17 @@ fn measure(volumes: &[Measured], status: &SharedStatus) {
         }
     }
     for volume in volumes.iter().filter(|volume| volume.grows) {
-        // A new backup has no image yet.
-        let stat =
-            rustix::fs::statvfs(&volume.image).or_else(|_| rustix::fs::statvfs(volume.image.with_file_name(".")));
+        let stat = match &volume.layer {
+            Some(layer) => rustix::fs::fstatvfs(&layer.file),
+            // A new backup has no image yet.
+            None => {
+                rustix::fs::statvfs(&volume.image).or_else(|_| rustix::fs::statvfs(volume.image.with_file_name(".")))
+            }
+        };
         let free_bytes = stat.map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
         let local = space::headroom(0, free_bytes.saturating_sub(promise.outstanding_bytes));
-        volume.headroom_bytes.store(local.min(cluster_headroom(total_capacity, status)), Ordering::Relaxed);
+        let shared = if volume.layer.is_some() { u64::MAX } else { cluster_headroom(total_capacity, status) };
+        volume.headroom_bytes.store(local.min(shared), Ordering::Relaxed);
     }
 }
 
@@ -118,7 +133,7 @@ fn keep_measuring(shared: &Weak<Vec<Measured>>, status: &SharedStatus) {
         std::thread::sleep(MEASURE_INTERVAL);
         measure(&volumes, status);
         checks.resize(volumes.len(), ShrinkCheck::default());
-        for (volume, check) in volumes.iter().zip(&mut checks) {
+        for (volume, check) in volumes.iter().zip(&mut checks).filter(|(volume, _)| volume.layer.is_none()) {
             if let Some(capacity) = check.poll(volume, status) {
                 volume.shrunk_capacity.store(capacity, Ordering::Relaxed);
             }
@@ -137,11 +152,14 @@ pub(crate) struct VolumeGrowth {
 
 impl VolumeGrowth {
     /// Measures the free space, and starts a thread that keeps doing so, because a file system may hang.
-    pub(crate) fn start(spec: &Spec, status: SharedStatus) -> std::io::Result<Self> {
+    pub(crate) fn start(spec: &Spec, layer: Option<LayerFile>, status: SharedStatus) -> std::io::Result<Self> {
         let mut volumes = Vec::new();
         for (slot, volume) in (0..=SlotId::MAX).zip(spec.machine.volumes()) {
             let image = volume.source.clone();
             volumes.push(Measured { slot, image, grows: volume.size.is_none(), ..Measured::default() });
+        }
+        if let Some(layer) = layer {
+            volumes.push(Measured { slot: layer.slot, layer: Some(layer), grows: true, ..Measured::default() });
         }
         let volumes = Arc::new(volumes);
         if volumes.iter().any(|volume| volume.grows) {
@@ -193,7 +211,9 @@ impl VolumeGrowth {
             return;
         }
         if let Some(capacity) = self.grant(resize, image_bytes(resize.slot)) {
-            tracing::info!(slot = resize.slot, capacity_mib = capacity >> 20, "a volume grows");
+            if self.volumes[usize::from(resize.slot)].layer.is_none() {
+                tracing::info!(slot = resize.slot, capacity_mib = capacity >> 20, "a volume grows");
+            }
             send(ControlEvent::ResizeVolume(VolumeResize { capacity, ..resize }));
             // The guest subtracts the growth from its headroom, although other files may have freed as much.
             self.sent.fill(None);
@@ -209,7 +229,18 @@ impl VolumeGrowth {
         let volume = self.volumes.get(index)?;
         let sent = self.sent[index]?;
         let max_bytes = sent.saturating_mul(IMAGE_FACTOR).saturating_add(old_bytes + old_bytes / 8 + (1 << 20));
-        let total_capacity = self.volumes.iter().map(Measured::capacity).fold(0, u64::saturating_add);
+        if volume.layer.is_some() {
+            if sent == 0 || resize.image_bytes > max_bytes {
+                return None;
+            }
+            // The guest can fill the layer many times faster than the free space is measured.
+            let growth =
+                resize.capacity.saturating_sub(volume.granted_capacity.swap(resize.capacity, Ordering::SeqCst));
+            volume.headroom_bytes.store(sent.saturating_sub(growth), Ordering::Relaxed);
+            return Some(resize.capacity);
+        }
+        let volumes = self.volumes.iter().filter(|volume| volume.layer.is_none());
+        let total_capacity = volumes.map(Measured::capacity).fold(0, u64::saturating_add);
         let headroom = cluster_headroom(total_capacity, &self.status);
         let capacity = resize.capacity.min(volume.capacity().saturating_add(headroom));
         let is_cluster_full = headroom == 0 && capacity < resize.capacity;

@@ -9,7 +9,7 @@
 //! - A read-only image is only compared, unless it is blank or left over from an interrupted resync.
 
 use super::{Checksummer, ResyncError, extent_count};
-use crate::commit::{self, DiskFormat};
+use crate::commit;
 #[cfg(any(test, debug_assertions))]
 use crate::fault::DiskFaults;
 use crate::image::DiskImage;
@@ -158,7 +158,7 @@ impl ResyncTarget {
     }
 
     fn writable_images(&self) -> Vec<&DiskImage> {
-        self.disks.iter().map(|(_, image)| image).filter(|image| !image.is_read_only()).collect()
+        self.disks.iter().map(|(_, image)| image).filter(|image| keeps_writes(image)).collect()
     }
 
     /// Rolls back or completes the resync that has written the undo logs.
@@ -175,7 +175,7 @@ impl ResyncTarget {
         let mut old_labels = BTreeMap::new();
         let mut has_old_state = false;
         for (slot, image) in &self.disks {
-            if image.is_read_only() || self.temporarily_writable.contains(slot) {
+            if !keeps_writes(image) || self.temporarily_writable.contains(slot) {
                 continue;
             }
             let label = label::read(image.path()).map_err(label_error)?;
@@ -204,7 +204,7 @@ impl ResyncTarget {
         self.create_undo_logs()?;
         for (slot, version) in &self.source_versions {
             let image = self.image(*slot)?;
-            if !image.is_read_only() {
+            if keeps_writes(image) {
                 write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..self.label.unfinished() })?;
             }
         }
@@ -233,7 +233,7 @@ impl ResyncTarget {
             } else if self.temporarily_writable.contains(slot) {
                 // A read-only image has no label, because it would never be updated.
                 label::remove(image.path()).map_err(label_error)?;
-            } else if !image.is_read_only() {
+            } else if keeps_writes(image) {
                 write_label(image, &DiskLabel { lineage: version.lineage.clone(), ..self.label.clone() })?;
             }
             // A rollback would not remove the sync point, so it follows the commit.
@@ -244,6 +244,9 @@ impl ResyncTarget {
 
     /// Returns the label of an image that a workload could start from, unless an operator has given the image up.
     fn usable_label(&self, image: &DiskImage) -> Option<DiskLabel> {
+        if image.is_temporary() {
+            return None;
+        }
         // The caller has refused a label that cannot be read.
         let label = label::read(image.path()).ok()??;
         let is_allowed = self.allow_stale.iter().any(|id| id.vm == label.vm && id.generation == label.generation);
@@ -313,7 +316,7 @@ impl ResyncTarget {
     /// Follows a volume that was resized while this host had no replica, or that grows during the resync.
     fn resize_volume(&mut self, slot: SlotId, bytes: u64) -> Result<(), ResyncError> {
         let image = self.image(slot)?;
-        if image.format() != DiskFormat::Volume || image.bytes() == bytes {
+        if !image.can_grow() || image.bytes() == bytes {
             return Ok(());
         }
         // A volume stays usable in a longer image.
@@ -381,7 +384,7 @@ impl ResyncTarget {
             }
             (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
                 let image = self.image(slot)?;
-                if image.format() == DiskFormat::Volume && offset == image.bytes() {
+                if image.can_grow() && offset == image.bytes() {
                     self.resize_volume(slot, offset.saturating_add(len))?;
                 } else {
                     self.write(slot, offset, len, DiskOp::Zero { offset, len, unmap: true })?;
@@ -416,7 +419,7 @@ impl ResyncTarget {
         self.flush()?;
         self.finish_syncs()?;
         self.unsynced_bytes = 0;
-        for (slot, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
+        for (slot, image) in self.disks.iter().filter(|(_, image)| keeps_writes(image)) {
             self.syncs.insert(*slot, image.sync_in_background().map_err(write_error(image, 0))?);
         }
         Ok(())
@@ -507,6 +510,11 @@ impl Drop for ResyncTarget {
             tracing::error!("{error}; the next use of the image tries again");
         }
     }
+}
+
+/// Returns whether an image is written, and outlives this process.
+fn keeps_writes(image: &DiskImage) -> bool {
+    !image.is_read_only() && !image.is_temporary()
 }
 
 fn find_image(disks: &[(SlotId, DiskImage)], slot: SlotId) -> Result<&DiskImage, ResyncError> {

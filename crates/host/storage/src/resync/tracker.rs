@@ -51,6 +51,7 @@ struct TrackerState {
     is_checksumming: AtomicBool,
     checksum_job: PriorityMutex<Option<ChecksumJob>>,
     format: DiskFormat,
+    is_temporary: bool,
     lineage: Mutex<Lineage>,
     damage: DamageMap,
     written_log: Mutex<WrittenLog>,
@@ -143,6 +144,12 @@ impl WriteTracker {
         self.0.format
     }
 
+    /// See [`DiskImage::temporary`].
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        self.0.is_temporary
+    }
+
     pub(crate) fn damage(&self) -> &DamageMap {
         &self.0.damage
     }
@@ -226,6 +233,7 @@ impl WriteTracker {
             is_checksumming: AtomicBool::new(false),
             checksum_job: PriorityMutex::default(),
             format: image.format(),
+            is_temporary: image.is_temporary(),
             lineage: Mutex::default(),
             damage: DamageMap::default(),
             written_log: Mutex::default(),

@@ -220,7 +220,8 @@ pub(super) fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(F
             xattrs.insert(percent_decode(name).collect(), value);
         }
     }
-    xattrs.retain(|name, _| super::directory::is_copied_xattr(name));
+    // An export has the workload's own ACLs.
+    xattrs.retain(|name, _| super::directory::is_copied_xattr(name) || name.starts_with(b"system.posix_acl_"));
     let header = entry.header();
     let kind = FILE_TYPES.iter().find(|(_, kind)| *kind == header.entry_type());
     let &(bits, kind) = kind.ok_or_else(|| io::Error::other("unknown entry type"))?;

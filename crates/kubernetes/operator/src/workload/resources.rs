@@ -135,7 +135,7 @@ impl Workload {
         if self.containers.len() > 1 {
             findings.differs(format!("The containers share {size} of memory, and have no limits of their own"));
         }
-        findings.differs("Files written outside volumes count as memory");
+        findings.differs("Files written outside volumes take space in the volume `pollux` of each pod");
     }
 
     fn map_cpu(&mut self, findings: &mut Findings) {

@@ -5,6 +5,7 @@
 use crate::abi::Errno;
 use crate::context::Context;
 use crate::fs::FileSystem;
+use crate::fs::acl::ACCESS_ACL;
 use crate::fs::file::FileKind;
 use crate::fs::permission::{EXECUTE_BITS, MODE_BITS, Permissions};
 use crate::fs::vfs::{S_IFDIR, S_IFLNK, S_IFMT};
@@ -74,6 +75,10 @@ impl FileSystem {
             inode.uid = uid;
             inode.gid = gid;
             inode.times[2] = now;
+            if let Some(mut acl) = self.vfs.acl(ino, ACCESS_ACL) {
+                acl.set_mode(mode);
+                self.vfs.store_acl(ino, ACCESS_ACL, &acl);
+            }
             if notifies {
                 self.notify_file(context, ino, IN_ATTRIB);
             }
@@ -110,7 +115,7 @@ impl FileSystem {
         let who = tasks.credentials_of(pid)?;
         let permissions = Permissions::from(self.stat(context, tasks, node)?);
         match permissions.require_owner(who) {
-            Err(_) if times == [NewTime::Now; 2] => permissions.check(who, W_OK)?,
+            Err(_) if times == [NewTime::Now; 2] => self.check_access(permissions, self.ino_of(node), who, W_OK)?,
             result => result?,
         }
         // Files outside the tree keep no times.

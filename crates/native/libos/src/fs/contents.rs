@@ -46,7 +46,7 @@ pub(crate) struct MemoryFile {
     pub(crate) pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     object: Option<SharedMemoryId>,
-    /// The active seals, if the file supports sealing.
+    /// The active seals, if the file is from `memfd_create`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seals: Option<u32>,
 }
@@ -63,7 +63,12 @@ impl FileContents {
     }
 
     pub(crate) fn for_memfd(allows_seals: bool) -> Self {
-        Self::InMemory(Box::new(MemoryFile { seals: allows_seals.then_some(0), ..MemoryFile::default() }))
+        let seals = Some(if allows_seals { 0 } else { F_SEAL_SEAL });
+        Self::InMemory(Box::new(MemoryFile { seals, ..MemoryFile::default() }))
+    }
+
+    pub(crate) fn is_memfd(&self) -> bool {
+        matches!(self, Self::InMemory(file) if file.seals.is_some())
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
@@ -308,6 +313,7 @@ impl FileSystem {
         if let Some(mut file) = self.volume_file(ino, backend) {
             return file.write(offset, from);
         }
+        self.cancel_move(ino, backend);
         let image = self.vfs.image.clone();
         let space_left = if context.is_memory_short { 0 } else { self.vfs.free_pages(ino) };
         let contents = self.memory_file(ino)?;
@@ -356,6 +362,7 @@ impl FileSystem {
         if let Some(mut file) = self.volume_file(ino, backend) {
             return file.resize(size);
         }
+        self.cancel_move(ino, backend);
         let contents = self.memory_file(ino)?;
         contents.check_seals(size, 0)?;
         let object = contents.object;
@@ -387,6 +394,7 @@ impl FileSystem {
         if let Some(mut file) = self.volume_file(ino, backend) {
             return file.punch_hole(range).inspect(|()| self.notify_file(context, ino, IN_MODIFY));
         }
+        self.cancel_move(ino, backend);
         let max_len = context.config.max_memory;
         let contents = self.memory_file(ino)?;
         contents.check_seals(contents.size, SEAL_WRITES)?;
@@ -418,6 +426,7 @@ impl FileSystem {
         if let Some(object) = self.volume_object(ino, backend)? {
             return Ok(object);
         }
+        self.cancel_move(ino, backend);
         let image = self.vfs.image.clone();
         if let Some(object) = self.memory_file(ino)?.object {
             return Ok(object);
@@ -457,6 +466,7 @@ impl FileSystem {
                 continue;
             }
             self.notify_deleted(context, ino);
+            self.cancel_move(ino, backend);
             self.vfs.linkable.remove(&ino);
             self.vfs.replace_xattrs(ino, BTreeMap::new());
             if let Some(mut file) = self.volume_file(ino, backend) {

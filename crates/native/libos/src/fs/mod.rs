@@ -1,5 +1,6 @@
 //! The file system, open files, pipes and readiness notification.
 
+mod acl;
 pub(crate) mod attributes;
 pub(crate) mod block_statistics;
 pub(crate) mod contents;

@@ -145,6 +145,10 @@ impl Mounts {
         self.namespaces.get(container).into_iter().flat_map(|namespace| &namespace.mounts).map(|&id| (id, self.get(id)))
     }
 
+    pub(crate) fn container_count(&self) -> usize {
+        self.namespaces.len()
+    }
+
     pub(crate) fn root_of(&self, container: usize) -> Node {
         self.namespaces[container].root
     }

@@ -179,7 +179,9 @@ impl Vfs {
                     Some(Node::File(ino, _)) if self.directory(ino).is_ok() => Some(ino),
                     _ => None,
                 };
-                self.volumes.get(*index).ok_or(Errno::ENODEV).map_err(invalid)?;
+                if self.volumes.get(*index).is_none() || self.is_layer(*index) {
+                    return Err(invalid(Errno::ENODEV));
+                }
                 let seed = if *seeds && subpath.is_empty() { covered } else { None };
                 self.offer_seed(*index, container, seed);
                 mount.root = ino_of(*index, pollux_volume::ROOT);

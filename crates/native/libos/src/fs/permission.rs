@@ -1,16 +1,17 @@
 //! The rules that decide who may access a file or change its attributes.
 //!
-//! Source: path_resolution(7), capabilities(7), chmod(2), chown(2), inode(7).
+//! Source: path_resolution(7), capabilities(7), chmod(2), chown(2), inode(7), acl(5).
 
 use crate::abi::{Errno, Stat};
 use crate::credentials::Credentials;
 use crate::fs::FileSystem;
+use crate::fs::acl::{ACCESS_ACL, Acl};
 use crate::fs::vfs::{Inode, S_IFDIR, S_IFMT};
 use crate::ids::Ino;
 use crate::task::Tasks;
 use linux_raw_sys::general::{
-    CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID, R_OK, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP,
-    S_IXOTH, S_IXUSR, W_OK, X_OK,
+    CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID, R_OK, S_IRWXG, S_ISGID, S_ISUID, S_ISVTX,
+    S_IXGRP, S_IXOTH, S_IXUSR, W_OK, X_OK,
 };
 
 /// The bits of a mode that `chmod` sets.
@@ -44,16 +45,22 @@ impl Permissions {
 
     /// Fails with `EACCES` unless all of `access` (`R_OK`, `W_OK`, `X_OK`) is allowed.
     pub(crate) fn check(self, who: &Credentials, access: u32) -> Result<(), Errno> {
-        let granted = match who.uid().fs == self.uid {
-            true => self.mode >> 6,
-            false if who.in_group(self.gid) => self.mode >> 3,
-            false => self.mode,
+        self.check_with_acl(None, who, access)
+    }
+
+    fn check_with_acl(self, acl: Option<&Acl>, who: &Credentials, access: u32) -> Result<(), Errno> {
+        let mode_grants = |shift: u32| self.mode >> shift & access == access;
+        let is_granted = match acl {
+            _ if who.uid().fs == self.uid => mode_grants(6),
+            // Linux ignores an ACL with an empty mask.
+            Some(acl) if self.mode & S_IRWXG != 0 => acl.grants(who, self.gid, access),
+            _ if who.in_group(self.gid) => mode_grants(3),
+            _ => mode_grants(0),
         };
         let only_reads = if self.is_directory() { access & W_OK == 0 } else { access == R_OK };
         let may_override = self.is_directory() || access & X_OK == 0 || self.mode & EXECUTE_BITS != 0;
-        let is_allowed = granted & access == access
-            || (only_reads && who.has(CAP_DAC_READ_SEARCH))
-            || (may_override && who.has(CAP_DAC_OVERRIDE));
+        let is_allowed =
+            is_granted || (only_reads && who.has(CAP_DAC_READ_SEARCH)) || (may_override && who.has(CAP_DAC_OVERRIDE));
         if is_allowed { Ok(()) } else { Err(Errno::EACCES) }
     }
 
@@ -62,9 +69,8 @@ impl Permissions {
         if who.uid().fs == self.uid { Ok(()) } else { who.require(CAP_FOWNER) }
     }
 
-    /// Checks that `who` may remove or rename `file` in this directory.
+    /// Checks that `who`, who may write to this directory, may remove or rename `file` in it.
     pub(crate) fn check_removal(self, who: &Credentials, file: Self) -> Result<(), Errno> {
-        self.check(who, W_OK | X_OK)?;
         if self.mode & S_ISVTX == 0 || who.uid().fs == self.uid { Ok(()) } else { file.require_owner(who) }
     }
 
@@ -113,7 +119,20 @@ impl Permissions {
 impl FileSystem {
     /// Checks a process's access (`R_OK`, `W_OK`, `X_OK`) to a file.
     pub(crate) fn check_permission(&self, tasks: &Tasks, pid: u32, ino: Ino, access: u32) -> Result<(), Errno> {
-        self.permissions(ino)?.check(tasks.credentials_of(pid)?, access)
+        self.check_access(self.permissions(ino)?, Some(ino), tasks.credentials_of(pid)?, access)
+    }
+
+    /// Like [`Permissions::check`], with the ACL of the file's inode.
+    pub(crate) fn check_access(
+        &self,
+        file: Permissions,
+        ino: Option<Ino>,
+        who: &Credentials,
+        access: u32,
+    ) -> Result<(), Errno> {
+        let is_owner = who.uid().fs == file.uid;
+        let acl = if is_owner { None } else { ino.and_then(|ino| self.vfs.acl(ino, ACCESS_ACL)) };
+        file.check_with_acl(acl.as_ref(), who, access)
     }
 
     pub(crate) fn permissions(&self, ino: Ino) -> Result<Permissions, Errno> {

@@ -152,7 +152,8 @@ impl FileSystem {
         let files: Vec<Ino> = self.vfs.mounts.namespaces.iter().filter_map(|namespace| namespace.resolv_conf).collect();
         for ino in files {
             // The inode stays, because it may be mounted or be a mount point. A mapping keeps the old content.
-            if let Some(inode) = self.vfs.inodes.get_mut(&ino)
+            if self.vfs.disk_of(ino).is_none()
+                && let Some(inode) = self.vfs.inodes.get_mut(&ino)
                 && !matches!(&inode.data, InodeData::File(contents) if contents.object().is_some())
             {
                 inode.data = text_file(text.as_bytes());

@@ -132,7 +132,8 @@ impl FileSystem {
         }
         let volume = volume_of(root).and_then(|volume| self.vfs.volumes.get(volume));
         let tmpfs = minor.and_then(|minor| self.vfs.mounts.tmpfs.get(&minor));
-        let blocks = match volume {
+        let layer = self.vfs.layer_of(root).and_then(|index| self.vfs.volumes.get(index));
+        let blocks = match volume.or(layer) {
             Some(volume) => volume.max_geometry().capacity / pollux_volume::BLOCK_BYTES,
             None => tmpfs.map_or(u64::MAX, |tmpfs| tmpfs.max_pages()).min(self.vfs.max_pages),
         };

@@ -7,6 +7,7 @@
 use crate::abi::{Errno, abi_flags};
 use crate::context::Context;
 use crate::fs::FileSystem;
+use crate::fs::acl::{ACCESS_ACL, DEFAULT_ACL};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::{Device, FIRST_MINOR, Inode, InodeData, S_IFCHR, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
@@ -70,7 +71,7 @@ impl FileSystem {
         if bytes > self.vfs.free_metadata_bytes(directory) { Err(Errno::ENOSPC) } else { Ok(()) }
     }
 
-    /// Creates an inode for `directory` without linking it. Applies the umask.
+    /// Creates an inode for `directory` without linking it. Applies the directory's default ACL, or else the umask.
     pub(crate) fn create_inode(
         &mut self,
         context: &Context,
@@ -84,18 +85,36 @@ impl FileSystem {
         if matches!(data, InodeData::Device(_)) {
             tasks.credentials_of(pid)?.require(CAP_MKNOD)?;
         }
-        self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
+        let is_link = mode & S_IFMT == S_IFLNK;
+        let default_acl = if is_link { None } else { self.vfs.acl(directory, DEFAULT_ACL) };
+        // A new directory gets that ACL twice.
+        let acl_bytes = default_acl.as_ref().map_or(0, |_| 2 * pollux_volume::xattr_bytes(self.vfs.xattrs(directory)));
+        let bytes = data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]) + acl_bytes;
+        self.check_metadata_space(directory, bytes)?;
         let is_volume_full = volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0;
         if self.vfs.is_full() || is_volume_full || context.is_memory_short {
             return Err(Errno::ENOSPC);
         }
-        let umask = if mode & S_IFMT != S_IFLNK { tasks.process(pid).map_or(0, |process| process.umask) } else { 0 };
+        let umask = match &default_acl {
+            Some(acl) => !acl.mode() & 0o777,
+            None if is_link => 0,
+            None => tasks.process(pid).map_or(0, |process| process.umask),
+        };
         let who = tasks.credentials_of(pid)?;
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
         let ino = self.vfs.add_beside(directory, mode, data, context.wall_clock());
         let inode = self.vfs.get_mut(ino)?;
         inode.uid = uid;
         inode.gid = gid;
+        if let Some(mut acl) = default_acl {
+            if mode & S_IFMT == S_IFDIR {
+                self.vfs.store_acl(ino, DEFAULT_ACL, &acl);
+            }
+            if acl.is_extended() {
+                acl.set_mode(mode);
+                self.vfs.store_acl(ino, ACCESS_ACL, &acl);
+            }
+        }
         Ok(ino)
     }
 
@@ -156,6 +175,7 @@ impl FileSystem {
         expects_directory: bool,
     ) -> Result<(), Errno> {
         let is_mount_point = self.vfs.directory(directory)?.has_mount_point(name);
+        self.check_permission(tasks, pid, directory, W_OK | X_OK)?;
         self.permissions(directory)?.check_removal(tasks.credentials_of(pid)?, self.permissions(ino)?)?;
         match (self.vfs.directory(ino).is_ok(), expects_directory) {
             (true, false) => Err(Errno::EISDIR),

@@ -1,6 +1,7 @@
 //! The virtual file system: in-memory trees over the read-only root image, which `mount` connects.
 //!
-//! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list entries in
+//! Unmodified data is read from the image and uses no memory. Pages are copied on write, and large files move
+//! to the writable layer. Directories list entries in
 //! creation order, so a reader misses no entry during concurrent deletes. An unlinked file lives while it is open or
 //! mapped.
 //!
@@ -12,6 +13,7 @@ use crate::fs::image::RootImageError;
 use crate::fs::mount::Mounts;
 use crate::fs::populate::SystemEntry;
 use crate::fs::usage::FileUsage;
+use crate::fs::volume::layer::Layer;
 use crate::fs::volume::writeback::VolumeState;
 use crate::ids::{Ino, PipeId};
 use crate::node::Node;
@@ -189,6 +191,8 @@ pub(crate) struct Vfs {
     pub(crate) max_pages: u64,
     /// Write-back state of each volume.
     pub(crate) volumes: Vec<VolumeState>,
+    #[serde(default)]
+    pub(crate) layer: Option<Layer>,
     pub(crate) mounts: Mounts,
 }
 
@@ -204,8 +208,9 @@ impl Vfs {
             linkable: BTreeSet::new(),
             used_pages: 0,
             max_pages: config.max_memory / 4096 / 2,
-            volumes: config.volumes.iter().map(|_| VolumeState::default()).collect(),
-            mounts: Mounts::new(config.volumes.len()),
+            volumes: config.volumes.iter().map(VolumeState::new).collect(),
+            layer: config.layer_index().map(Layer::new),
+            mounts: Mounts::new(config.persistent_volumes().len()),
         };
         for container in &config.containers {
             vfs.add_namespace(config, container, system_files)?;

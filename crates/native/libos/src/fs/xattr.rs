@@ -1,4 +1,4 @@
-//! Extended attributes in the `user`, `trusted` and `security` namespaces.
+//! Extended attributes in the `user`, `trusted` and `security` namespaces, and those that hold ACLs.
 //!
 //! The attributes of a file count toward the same page limits as its data.
 //!
@@ -8,8 +8,9 @@ use crate::abi::{Errno, abi_flags};
 use crate::context::Context;
 use crate::credentials::FileCapabilities;
 use crate::fs::FileSystem;
+use crate::fs::acl::{ACCESS_ACL, Acl, DEFAULT_ACL};
 use crate::fs::permission::Permissions;
-use crate::fs::vfs::{S_IFDIR, S_IFMT, S_IFREG, Vfs};
+use crate::fs::vfs::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG, Vfs};
 use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::node::Node;
@@ -34,7 +35,11 @@ abi_flags! {
 
 /// Returns whether guests can use the attribute. The library OS keeps others for itself.
 pub(super) fn is_supported(name: &[u8]) -> bool {
-    [USER, TRUSTED, SECURITY].iter().any(|prefix| name.starts_with(prefix))
+    [USER, TRUSTED, SECURITY].iter().any(|prefix| name.starts_with(prefix)) || is_acl(name)
+}
+
+fn is_acl(name: &[u8]) -> bool {
+    name == ACCESS_ACL || name == DEFAULT_ACL
 }
 
 fn page_count(xattrs: &Xattrs) -> u64 {
@@ -109,7 +114,9 @@ impl FileSystem {
             if writes && kind == S_IFDIR && file.mode & S_ISVTX != 0 {
                 file.require_owner(who)?;
             }
-            file.check(who, access)?;
+            self.check_access(file, self.ino_of(node), who, access)?;
+        } else if is_acl(name) && kind == S_IFLNK {
+            return Err(Errno::EOPNOTSUPP);
         } else if name.starts_with(SECURITY) && writes {
             who.require(if name == CAPABILITY { CAP_SETFCAP } else { CAP_SYS_ADMIN })?;
         }
@@ -153,12 +160,51 @@ impl FileSystem {
         name: &[u8],
         change: XattrChange,
     ) -> Result<(), Errno> {
+        if is_acl(name) {
+            return self.set_acl(context, tasks, pid, node, name, change.value.as_deref());
+        }
         let XattrChange { value, flags } = change;
         if name == CAPABILITY && value.as_deref().is_some_and(|value| FileCapabilities::parse(value).is_none()) {
             return Err(Errno::EINVAL);
         }
         self.check_writable(node)?;
         let ino = self.check_xattr_access(context, tasks, pid, node, name, W_OK)?;
+        self.store_xattr(context, ino, name, XattrChange { value, flags })
+    }
+
+    /// Sets or removes an ACL. As on Linux, it does not matter whether the file has one.
+    fn set_acl(
+        &mut self,
+        context: &mut Context,
+        tasks: &Tasks,
+        pid: u32,
+        node: Node,
+        name: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), Errno> {
+        self.check_writable(node)?;
+        let mut acl = Acl::parse(value.unwrap_or_default())?;
+        let ino = self.check_xattr_access(context, tasks, pid, node, name, W_OK)?;
+        let who = tasks.credentials_of(pid)?;
+        let mut file = self.permissions(ino)?;
+        if name == DEFAULT_ACL && file.mode & S_IFMT != S_IFDIR {
+            return if acl.is_some() { Err(Errno::EACCES) } else { Ok(()) };
+        }
+        file.require_owner(who)?;
+        if name == ACCESS_ACL
+            && let Some(access_acl) = &acl
+        {
+            file = file.after_chmod(who, file.mode & !0o777 | access_acl.mode())?;
+            acl.take_if(|acl| !acl.is_extended());
+        }
+        let change = XattrChange { value: acl.as_ref().map(Acl::encode), flags: XattrFlags::empty() };
+        self.store_xattr(context, ino, name, change)?;
+        self.vfs.get_mut(ino)?.mode = file.mode;
+        Ok(())
+    }
+
+    fn store_xattr(&mut self, context: &mut Context, ino: Ino, name: &[u8], change: XattrChange) -> Result<(), Errno> {
+        let XattrChange { value, flags } = change;
         self.wait_for_growth(ino)?;
         let mut xattrs = self.vfs.xattrs(ino).clone();
         let before = page_count(&xattrs);

@@ -75,6 +75,7 @@ impl Libos {
         (self.tasks.has_runnable() || (is_alarm_due && is_only_thread))
             && !self.tasks.is_awaited(&self.context, task)
             && !self.tasks.has_runnable_in(space)
+            && !self.tasks.competes_with_other_priority(task)
             && self.unchanging_files(space).is_some()
     }
 
@@ -244,11 +245,6 @@ impl Libos {
     /// Sets that limit, in bytes. It takes effect at the next step.
     pub fn set_paging_limit(&mut self, bytes: u64) {
         self.fs.set_paging_limit(bytes);
-    }
-
-    /// Returns the names of the files from which an address space has code, without their directories.
-    pub fn code_file_names(&self, id: AddressSpaceId) -> impl Iterator<Item = Vec<u8>> {
-        self.memory.code_file_names(&self.fs, id)
     }
 
     /// Returns whether `range` lies in one executable mapping of anonymous memory, or of a file without a name.

@@ -294,7 +294,7 @@ impl Libos {
             self.fire_alarm(alarm);
             self.handle_events();
         }
-        if self.fs.volume_count() > 0 {
+        if self.fs.has_disks() {
             self.fs.arm_writeback_timer(&mut self.context);
             if self.fs.disks_need_poll() {
                 self.fs.poll_disks(&mut self.context, backend);

@@ -216,13 +216,6 @@ impl Memory {
             && self.install_vma(context, fs, id, start..above.start, vma, backend).is_ok()
     }
 
-    /// See [`crate::Libos::code_file_names`].
-    pub(crate) fn code_file_names(&self, fs: &FileSystem, id: AddressSpaceId) -> impl Iterator<Item = Vec<u8>> {
-        let vmas = self.spaces.get(&id).into_iter().flat_map(|space| space.vmas.iter());
-        let files = vmas.filter(|(_, vma)| vma.protection.execute).filter_map(|(_, vma)| vma.file);
-        files.filter_map(|(ino, _)| fs.vfs().newest_name(ino)).map(|(_, name)| name)
-    }
-
     /// See [`crate::Libos::is_generated_code`].
     pub(crate) fn is_generated_code(&self, fs: &FileSystem, id: AddressSpaceId, range: Range<u64>) -> bool {
         let Some((mapped, vma)) = self.spaces.get(&id).and_then(|space| space.vmas.get(range.start)) else {

@@ -92,7 +92,7 @@ pub(super) fn device_files(config: &LibosConfig) -> Vec<(String, SystemFile)> {
         let target = if index == 0 { "../../devices/virtual/net/lo" } else { "../../devices/virtual/net/eth0" };
         files.push((format!("/sys/class/net/{name}"), Link(target)));
     }
-    for volume in 0..config.volumes.len() {
+    for volume in 0..config.persistent_volumes().len() {
         let directory = format!("/sys/block/{}", device_name(volume));
         files.extend(volume_files(volume).into_iter().map(|(path, file)| (format!("{directory}/{path}"), file)));
     }
@@ -109,13 +109,13 @@ pub(super) fn disk_statistics(os: &mut Libos) -> String {
             statistics(os, volume).fields(os.context.now)
         )
     };
-    (0..os.context.config.volumes.len()).map(line).collect()
+    (0..os.context.config.persistent_volumes().len()).map(line).collect()
 }
 
 /// `/proc/partitions`.
 pub(super) fn partitions(os: &mut Libos) -> String {
     let mut text = String::from("major minor  #blocks  name\n\n");
-    for (index, volume) in os.context.config.volumes.iter().enumerate() {
+    for (index, volume) in os.context.config.persistent_volumes().iter().enumerate() {
         text += &format!("   0  {:7} {:10} {}\n", device_minor(index), volume.bytes / 1024, device_name(index));
     }
     text
@@ -136,5 +136,5 @@ pub(super) fn cgroup_io(os: &mut Libos) -> String {
             discards.requests
         )
     };
-    (0..os.context.config.volumes.len()).map(line).collect()
+    (0..os.context.config.persistent_volumes().len()).map(line).collect()
 }

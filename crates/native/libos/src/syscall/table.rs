@@ -144,8 +144,7 @@ syscall_table! {
         __NR_llistxattr => sys_llistxattr;
         __NR_flistxattr => sys_flistxattr;
         __NR_setxattr => sys_setxattr,
-            "There are no access control lists: `system.*` fails with `EOPNOTSUPP`. A file holds at most 128 KiB of \
-             attributes.";
+            "Of `system.*`, only the two POSIX ACLs exist. A file holds at most 128 KiB of attributes.";
         __NR_lsetxattr => sys_lsetxattr, "As `setxattr`.";
         __NR_fsetxattr => sys_fsetxattr, "As `setxattr`.";
         __NR_removexattr => sys_removexattr;
@@ -333,9 +332,8 @@ syscall_table! {
         __NR_capset => sys_capset;
 
         // Signals
-        __NR_kill => sys_kill, "The first process runs as the workload's user, and has no protection from signals \
-            that it does not handle. A blocked syscall continues after a stop, where Linux restarts it or lets it \
-            fail with `EINTR`.";
+        __NR_kill => sys_kill, "A blocked syscall continues after a stop, where Linux restarts it or lets it fail \
+            with `EINTR`.";
         __NR_tkill => sys_tkill;
         __NR_tgkill => sys_tgkill;
         __NR_rt_sigaction => sys_rt_sigaction;
@@ -366,11 +364,10 @@ syscall_table! {
         __NR_sched_rr_get_interval => sys_sched_rr_get_interval;
         __NR_getpriority => sys_getpriority;
         __NR_ioprio_get => sys_ioprio_get;
-        __NR_sched_setscheduler => sys_sched_setscheduler, "Real-time policies fail with `EPERM`. The other policies \
-            do not change the order in which threads run.";
-        __NR_sched_setattr => sys_sched_setattr, "Real-time policies fail with `EPERM`. The other policies do not \
-            change the order in which threads run.";
-        __NR_setpriority => sys_setpriority, "The priority is reported back, and has no other effect.";
+        __NR_sched_setscheduler => sys_sched_setscheduler, "Real-time policies fail with `EPERM`. `SCHED_BATCH` is \
+            the same as the default policy.";
+        __NR_sched_setattr => sys_sched_setattr, "As `sched_setscheduler`.";
+        __NR_setpriority => sys_setpriority;
         __NR_ioprio_set => sys_ioprio_set, "The priority is reported back, and has no other effect.";
 
         // The machine

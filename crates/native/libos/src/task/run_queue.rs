@@ -41,6 +41,17 @@ impl RunQueue {
         Some(entry.task)
     }
 
+    /// Lets the task at `index` wait for the end of a whole quantum.
+    pub(crate) fn mark_cpu_bound(&mut self, index: usize) {
+        let entry = &mut self.entries[index];
+        self.cpu_bound_count += usize::from(!entry.is_cpu_bound);
+        entry.is_cpu_bound = true;
+    }
+
+    pub(crate) fn get(&self, index: usize) -> Option<TaskId> {
+        self.entries.get(index).map(|entry| entry.task)
+    }
+
     pub(crate) fn remove_task(&mut self, task: TaskId) {
         self.entries.retain(|entry| entry.task != task);
         self.cpu_bound_count = self.entries.iter().filter(|entry| entry.is_cpu_bound).count();

@@ -3,6 +3,9 @@
 //! All CPUs share one run queue, which is FIFO. A thread that has run for a while without blocking lets the others go first, and gives way as
 //! soon as one wakes, so that a computation does not delay requests. It still gets a third of the time.
 //!
+//! Once a thread has set a priority, a thread is also passed over while its *weighted time* is far ahead of another's in the
+//! queue. Busy threads then share a CPU as on Linux.
+//!
 //! With one CPU, a thread that computes can be *detached*: other processes run while it is somewhere between two syscalls.
 //! Invariant: from then until its next syscall, no result depends on its registers or its memory, and nothing that it
 //! can read changes. Its progress therefore need not be the same on all replicas.
@@ -10,6 +13,7 @@
 use crate::abi::Regs;
 use crate::backend::{AddressSpaceId, TaskId};
 use crate::context::Context;
+use crate::cpu_mask::CpuMask;
 use crate::ids::Ino;
 use crate::task::Tasks;
 use crate::task::clock::Usage;
@@ -27,6 +31,11 @@ const CPU_BOUND_NS: u64 = 2_000_000;
 
 /// A CPU-bound thread goes first when it is owed this much. The clock is too coarse to measure less.
 const MIN_OWED_NS: u64 = 1_000_000;
+
+/// A longer turn has had no competition for most of its time.
+const MAX_CHARGED_NS: u64 = 4 * QUANTUM_NS;
+/// How far a thread's weighted time may be ahead. Threads of one priority that take turns stay within it.
+const MAX_LEAD_NS: u64 = 2 * QUANTUM_NS;
 
 impl Runtime {
     pub(crate) fn is_cpu_bound(self) -> bool {
@@ -84,6 +93,12 @@ impl Quantum {
 pub(crate) struct Scheduler {
     pub(crate) quantum: Quantum,
     detached: BTreeMap<AddressSpaceId, DetachedThread>,
+    /// A thread has changed its nice value, or chosen `SCHED_IDLE`.
+    #[serde(default)]
+    has_priorities: bool,
+    /// The least weighted time that counts, so that a thread saves nothing while it sleeps.
+    #[serde(default)]
+    min_weighted_ns: u64,
 }
 
 impl Scheduler {
@@ -94,6 +109,11 @@ impl Scheduler {
     pub(crate) fn end_quantum(&self, task: &mut Task, now: VirtTime) {
         let runtime = task.runtime;
         let ran_ns = now.0.saturating_sub(self.quantum.started_at.0);
+        if self.has_priorities {
+            let scheduling = &mut task.scheduling;
+            let before_ns = scheduling.weighted_ns.max(self.min_weighted_ns);
+            scheduling.weighted_ns = before_ns.saturating_add(scheduling.weigh(ran_ns.min(MAX_CHARGED_NS)));
+        }
         let owed_ns = if runtime.run_ns < CPU_BOUND_NS { 0 } else { runtime.owed_ns(self.quantum.started_at) };
         task.runtime = match task.state {
             TaskState::Blocked => Runtime::default(),
@@ -113,13 +133,34 @@ impl Scheduler {
 }
 
 impl Tasks {
+    /// Makes the scheduler weigh the threads from now on.
+    pub(crate) fn enable_priorities(&mut self) {
+        self.scheduler.has_priorities = true;
+    }
+
+    /// Returns the weighted time up to which a thread may get one of `cpus`.
+    fn update_weighted_limit(&mut self, cpus: CpuMask) -> u64 {
+        if !self.scheduler.has_priorities {
+            return u64::MAX;
+        }
+        let waiting = self.run_queue.iter().filter_map(|id| self.by_id.get(&id)).map(|task| &task.scheduling);
+        let least_ns = waiting.filter(|it| it.affinity & cpus != 0).map(|it| it.weighted_ns).min().unwrap_or(0);
+        self.scheduler.min_weighted_ns = self.scheduler.min_weighted_ns.max(least_ns);
+        self.scheduler.min_weighted_ns.saturating_add(MAX_LEAD_NS)
+    }
+
     /// Removes the next thread that may use the selected CPU from the run queue.
     pub(crate) fn pop_runnable(&mut self, context: &Context) -> Option<TaskId> {
         let cpu = 1 << self.cpus.selected?;
+        let max_weighted_ns = self.update_weighted_limit(cpu);
         let mut chosen = None;
-        for (index, id) in self.run_queue.iter().enumerate() {
-            let task = self.by_id.get(&id);
+        for index in 0..self.run_queue.len() {
+            let task = self.run_queue.get(index).and_then(|id| self.by_id.get(&id));
             if task.is_some_and(|task| task.scheduling.affinity & cpu == 0) {
+                continue;
+            }
+            if task.is_some_and(|task| task.scheduling.weighted_ns > max_weighted_ns) {
+                self.run_queue.mark_cpu_bound(index);
                 continue;
             }
             if task.is_none_or(|task| task.runtime.minimum_ns(context.now) > 0) {
@@ -148,6 +189,19 @@ impl Tasks {
         };
         (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0
             || self.scheduler.detached.get(&process.space).is_some_and(blocks_others)
+            || (task.state == TaskState::Detached && self.competes_with_other_priority(task.id))
+    }
+
+    /// Returns whether a busy thread has another priority than `id`. The host would give detached threads equal shares.
+    pub(crate) fn competes_with_other_priority(&self, id: TaskId) -> bool {
+        if !self.scheduler.has_priorities {
+            return false;
+        }
+        let level = |id| self.by_id.get(&id).map(|task| task.scheduling.level());
+        let is_busy = |id: &TaskId| self.by_id.get(id).is_some_and(|task| task.runtime.is_cpu_bound());
+        let detached = self.scheduler.detached.values().map(|detached| detached.task);
+        let ready = self.run_queue.iter().chain(self.current).filter(is_busy);
+        ready.chain(detached).any(|other| level(other) != level(id))
     }
 
     /// See [`crate::Libos::is_detached`].

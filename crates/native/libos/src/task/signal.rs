@@ -3,19 +3,21 @@
 //! A standard signal is pending at most once, and is never lost. Real-time signals queue up to `RLIMIT_SIGPENDING`.
 //! `syscall::task::signal_delivery` delivers them when a thread returns to guest code.
 //!
-//! Source: signal(7), sigaction(2).
+//! Source: signal(7), sigaction(2), pid_namespaces(7).
 
 use crate::abi::abi_structs;
 use crate::abi::signal_frame::RawSigInfo;
 use crate::backend::{Fault, FaultKind, TaskId};
 use crate::context::Context;
+use crate::ids::{container_of, local_id};
 use crate::task::Tasks;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     _NSIG, BUS_ADRALN, BUS_ADRERR, FPE_INTDIV, ILL_ILLOPN, RLIMIT_SIGPENDING, SEGV_ACCERR, SEGV_MAPERR, SI_KERNEL,
-    SI_TIMER, SI_USER, SIGRTMIN, SYS_SECCOMP, TRAP_TRACE, kernel_sigaction,
+    SI_TIMER, SI_USER, SIGALRM, SIGIO, SIGPROF, SIGRTMIN, SIGVTALRM, SIGXCPU, SYS_SECCOMP, TRAP_TRACE,
+    kernel_sigaction,
 };
 pub(crate) use linux_raw_sys::general::{
     SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGHUP, SIGILL, SIGINT, SIGKILL, SIGQUIT, SIGSEGV, SIGSTOP, SIGSYS, SIGTERM,
@@ -33,6 +35,8 @@ pub(crate) const UNBLOCKABLE: u64 = bit(SIGKILL) | bit(SIGSTOP);
 pub(crate) const STOP_SIGNALS: u64 = bit(SIGSTOP) | bit(SIGTSTP) | bit(SIGTTIN) | bit(SIGTTOU);
 const IGNORED_BY_DEFAULT: u64 = bit(SIGCHLD) | bit(SIGCONT) | bit(SIGURG) | bit(SIGWINCH);
 const FAULT_SIGNALS: u64 = bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE) | bit(SIGSYS);
+/// The signals that a process's own timers, limits and files cause without a sender.
+const SELF_CAUSED_SIGNALS: u64 = bit(SIGALRM) | bit(SIGVTALRM) | bit(SIGPROF) | bit(SIGXCPU) | bit(SIGIO);
 /// The x86-64 exceptions for which Linux reports no address.
 const BREAKPOINT_TRAP: u64 = 3;
 const GENERAL_PROTECTION_TRAP: u64 = 13;
@@ -93,7 +97,7 @@ impl SigInfo {
 
     /// A signal from the process `pid` of the user `uid`. `value` is `si_value`, or a child's `si_status`.
     pub(crate) fn from_process(signal: u32, code: i32, (pid, uid): (u32, u32), value: u64) -> Self {
-        Self { signal, code, errno: 0, words: [pair(crate::ids::local_id(pid), uid), value, 0, 0], fault: [0; 3] }
+        Self { signal, code, errno: 0, words: [pair(local_id(pid), uid), value, 0, 0], fault: [0; 3] }
     }
 
     /// The expiry of a POSIX timer.
@@ -120,6 +124,12 @@ impl SigInfo {
             FaultKind::Arithmetic => (SIGFPE, FPE_INTDIV, fault.addr),
         };
         Self { signal, code: code as i32, errno: 0, words: [addr, 0, 0, 0], fault: [trap, error, fault.addr] }
+    }
+
+    /// Returns whether the container itself has caused the signal, other than by a fault.
+    fn is_from_inside(&self) -> bool {
+        let is_event = self.code != SI_KERNEL as i32 && bit(self.signal) & FAULT_SIGNALS == 0;
+        self.code <= SI_USER as i32 || is_event || bit(self.signal) & SELF_CAUSED_SIGNALS != 0
     }
 
     /// Returns the two 32-bit fields at the start of the union: `si_pid` and `si_uid`, or a timer's ID and overrun.
@@ -186,6 +196,11 @@ impl PendingSignals {
         candidates.into_iter().find(|&set| set != 0).map(|set| set.trailing_zeros() + 1)
     }
 
+    /// Returns the oldest pending instance of a signal.
+    pub(crate) fn first(&self, signal: u32) -> Option<&SigInfo> {
+        self.queues.get(&signal)?.front()
+    }
+
     fn take(&mut self, mask: u64) -> Option<SigInfo> {
         let signal = self.peek(mask)?;
         let queue = self.queues.get_mut(&signal)?;
@@ -247,6 +262,16 @@ impl Tasks {
         }
     }
 
+    /// Returns whether a signal has no effect on a process unless it waits for that signal.
+    ///
+    /// A container's first process gets only those signals from inside for which it has a handler. With `reaps_orphans`,
+    /// it stands for the child of an init process.
+    pub(crate) fn is_ignored(&self, context: &Context, pid: u32, info: &SigInfo) -> bool {
+        let Some(action) = self.processes.get(&pid).map(|process| process.action(info.signal)) else { return true };
+        let is_init = local_id(pid) == 1 && !context.config.containers[container_of(pid)].reaps_orphans;
+        action.ignores(info.signal) || (is_init && !action.has_handler() && info.is_from_inside())
+    }
+
     /// Sends a signal to one thread. Returns `false` if its queue is full.
     pub(crate) fn send_to_task(&mut self, context: &mut Context, id: TaskId, info: SigInfo) -> bool {
         let Some(pid) = self.by_id.get(&id).map(|task| task.process) else { return true };
@@ -254,9 +279,10 @@ impl Tasks {
             return self.send_to_process(context, pid, info);
         }
         self.prepare_signal(context, pid, info.signal);
+        let is_ignored = self.is_ignored(context, pid, &info);
         let (Some(task), Some(process)) = (self.by_id.get_mut(&id), self.processes.get(&pid)) else { return true };
         let is_blocked = task.signal_mask & bit(info.signal) != 0;
-        if !is_blocked && process.action(info.signal).ignores(info.signal) {
+        if !is_blocked && is_ignored {
             return true;
         }
         let is_queued = task.pending_signals.push(info, process.limits.soft(RLIMIT_SIGPENDING));
@@ -269,13 +295,17 @@ impl Tasks {
 
     /// Sends a signal to a process, and wakes a thread that does not block it. Returns `false` if the queue is full.
     pub(crate) fn send_to_process(&mut self, context: &mut Context, pid: u32, info: SigInfo) -> bool {
+        let is_ignored = self.is_ignored(context, pid, &info);
+        if is_ignored && bit(info.signal) & UNBLOCKABLE != 0 {
+            return true;
+        }
         self.prepare_signal(context, pid, info.signal);
         let Some(process) = self.processes.get_mut(&pid).filter(|process| !process.tasks.is_empty()) else {
             return true;
         };
         let accepts = |id: &&TaskId| self.by_id.get(id).is_some_and(|task| task.signal_mask & bit(info.signal) == 0);
         let target = process.tasks.iter().find(accepts).copied();
-        if target.as_ref() == process.tasks.first() && process.action(info.signal).ignores(info.signal) {
+        if target.as_ref() == process.tasks.first() && is_ignored {
             return true;
         }
         let is_queued = process.pending.push(info, process.limits.soft(RLIMIT_SIGPENDING));

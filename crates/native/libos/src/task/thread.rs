@@ -13,7 +13,7 @@ use crate::task::signal::PendingSignals;
 use crate::wait_queue::{AlarmId, WaitEntry, WaitKey, WaitMode};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{SCHED_NORMAL, SCHED_RESET_ON_FORK};
+use linux_raw_sys::general::{SCHED_IDLE, SCHED_NORMAL, SCHED_RESET_ON_FORK};
 use pollux_types::VirtTime;
 use serde::{Deserialize, Serialize};
 
@@ -21,12 +21,15 @@ use serde::{Deserialize, Serialize};
 pub(crate) const NAME_BYTES: usize = 16;
 const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
 
-/// A thread's scheduling settings. Except for the affinity, they are reported back and have no other effect.
+/// A thread's scheduling settings. The I/O priority and the timer slack are only reported back.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Scheduling {
     /// A `SCHED_*` policy, possibly with `SCHED_RESET_ON_FORK`.
     pub(crate) policy: u32,
     pub(crate) nice: i32,
+    /// Its CPU time, scaled by its priority. A new thread continues its creator's.
+    #[serde(default)]
+    pub(crate) weighted_ns: u64,
     /// The CPUs that it may use. It may have bits for others than those of the machine.
     pub(crate) affinity: CpuMask,
     pub(crate) last_cpu: usize,
@@ -41,6 +44,7 @@ impl Default for Scheduling {
         Self {
             policy: SCHED_NORMAL,
             nice: 0,
+            weighted_ns: 0,
             affinity: CpuMask::MAX,
             last_cpu: 0,
             io_priority: 0,
@@ -51,7 +55,21 @@ impl Default for Scheduling {
 }
 
 impl Scheduling {
-    /// Returns the hints that a new thread inherits.
+    /// Returns the nice value that decides the thread's share.
+    pub(crate) fn level(&self) -> i32 {
+        /// `SCHED_IDLE` has about a fifth of the share of nice 19.
+        const IDLE_LEVEL: i32 = 26;
+        if self.policy & !SCHED_RESET_ON_FORK == SCHED_IDLE { IDLE_LEVEL } else { self.nice }
+    }
+
+    /// Returns what a CPU time adds to `weighted_ns`. Each level of `nice` is a factor of 1.25. Source: sched(7).
+    pub(crate) fn weigh(&self, cpu_ns: u64) -> u64 {
+        let level = self.level();
+        let [up, down] = if level < 0 { [4u128, 5] } else { [5, 4] }.map(|base| base.pow(level.unsigned_abs()));
+        (u128::from(cpu_ns) * up / down).try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the settings that a new thread inherits.
     pub(crate) fn for_child(self) -> Self {
         let nice = if self.policy & SCHED_RESET_ON_FORK == 0 { self.nice } else { self.nice.max(0) };
         Self { policy: self.policy & !SCHED_RESET_ON_FORK, nice, default_timer_slack_ns: self.timer_slack_ns, ..self }

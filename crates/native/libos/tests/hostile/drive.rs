@@ -70,6 +70,16 @@ impl FakeBackend {
 }
 
 impl Backend for FakeBackend {
+    fn load_segment(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        segment: pollux_libos::FileSegment,
+        read_file: &mut pollux_libos::FileReader<'_>,
+    ) -> Result<(), OutOfMemory> {
+        pollux_libos::copy_segment(self, space, addr, segment, read_file)
+    }
+
     fn now(&self) -> VirtTime {
         VirtTime(self.now)
     }
@@ -226,6 +236,7 @@ pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
         sysctls: Default::default(),
         has_orbit_port: true,
         log_bytes: 4096,
+        no_code_patches: false,
         cpus: 1,
         volumes: Vec::new(),
     }

@@ -22,6 +22,7 @@
 #include <sys/uio.h>
 #include <sys/un.h>
 #include <sys/wait.h>
+#include <sys/xattr.h>
 #include <unistd.h>
 
 #define CHECK(holds) ((holds) ? (void)0 : (printf("line %d: %s (errno %d)\n", __LINE__, #holds, errno), exit(1)))
@@ -282,6 +283,97 @@ static void spawned_child(void)
     CHECK(waitpid(child, &status, 0) == child && status == 0);
 }
 
+#define ACCESS_ACL "system.posix_acl_access"
+#define DEFAULT_ACL "system.posix_acl_default"
+
+static int mode_of(const char *path)
+{
+    struct stat status;
+    CHECK(stat(path, &status) == 0);
+    return status.st_mode & 07777;
+}
+
+static void acls(void)
+{
+    enum { OWNER = 1, USER = 2, OWNING_GROUP = 4, GROUP = 8, MASK = 16, OTHER = 32, NAMED = 4000 };
+    struct { int version; struct { short tag, rights; int id; } entries[6]; } got, acl = { 2,
+        { { OWNER, 7, -1 }, { USER, 7, NAMED }, { OWNING_GROUP, 5, -1 }, { GROUP, 0, NAMED }, { MASK, 7, -1 },
+          { OTHER, 5, -1 } } };
+    umask(077);
+    CHECK(chmod(".", 0755) == 0 && mkdir("top", 0700) == 0);
+    FAILS(getxattr("top", ACCESS_ACL, &got, sizeof got), ENODATA);
+    CHECK(removexattr("top", ACCESS_ACL) == 0);
+    FAILS(setxattr("top", ACCESS_ACL, &acl, sizeof acl - 8, 0), EINVAL);
+    CHECK(setxattr("top", ACCESS_ACL, &acl, sizeof acl, 0) == 0 && mode_of("top") == 0775);
+    CHECK(setxattr("top", DEFAULT_ACL, &acl, sizeof acl, 0) == 0);
+
+    /* A default ACL replaces the umask. */
+    CHECK(mkdir("top/sub", 0777) == 0 && mode_of("top/sub") == 0775);
+    CHECK(getxattr("top/sub", DEFAULT_ACL, &got, sizeof got) == sizeof got && !memcmp(&got, &acl, sizeof got));
+    CHECK(creat("top/open", 0666) >= 0 && mode_of("top/open") == 0664);
+    FAILS(setxattr("top/open", DEFAULT_ACL, &acl, sizeof acl, 0), EACCES);
+    CHECK(creat("top/masked", 0666) >= 0 && chmod("top/masked", 0644) == 0);
+    CHECK(getxattr("top/masked", ACCESS_ACL, &got, sizeof got) == sizeof got && got.entries[4].rights == 4);
+
+    /* An ACL that a mode can express is not stored. */
+    got.entries[1] = acl.entries[2], got.entries[2] = acl.entries[5];
+    CHECK(creat("top/plain", 0666) >= 0 && setxattr("top/plain", ACCESS_ACL, &got, 4 + 3 * 8, 0) == 0);
+    CHECK(mode_of("top/plain") == 0655 && listxattr("top/plain", 0, 0) == 0);
+
+    /* On the host, only root can become another user. The native machine always can. */
+    if (geteuid() != 0)
+        return;
+    CHECK(setegid(NAMED) == 0 && seteuid(NAMED + 1) == 0);
+    FAILS(open("top/open", O_RDONLY), EACCES);
+    CHECK(seteuid(0) == 0 && seteuid(NAMED) == 0);
+    CHECK(open("top/open", O_RDWR) >= 0 && open("top/masked", O_RDONLY) >= 0 && utimensat(AT_FDCWD, "top/open", 0, 0) == 0);
+    FAILS(open("top/masked", O_WRONLY), EACCES);
+    FAILS(removexattr("top/open", ACCESS_ACL), EPERM);
+    CHECK(unlink("top/plain") == 0);
+}
+
+/* Only the native machine runs this as PID 1. */
+static void first_process(void)
+{
+    if (getpid() != 1)
+        return;
+    for (int signal = 1; signal <= SIGRTMAX; signal++)
+        CHECK(kill(1, signal) == 0);
+    sigset_t set, none;
+    sigemptyset(&set), sigemptyset(&none), sigaddset(&set, SIGTERM);
+    CHECK(sigprocmask(SIG_BLOCK, &set, 0) == 0 && raise(SIGTERM) == 0 && sigwaitinfo(&set, 0) == SIGTERM);
+    CHECK(raise(SIGTERM) == 0 && ppoll(0, 0, &(struct timespec){ 0, 1000 }, &none) == 0);
+    int status;
+    if (!fork())
+        raise(SIGHUP), _exit(0);
+    CHECK(wait(&status) > 0 && status == SIGHUP);
+}
+
+/* Returns the features of leaf 1. `xgetbv` needs a patch even on a host with CPUID faulting. */
+#define FEATURES "push %rbx; xor %ecx, %ecx; xgetbv; mov $1, %eax; cpuid; mov %ecx, %eax; pop %rbx; ret;"
+asm(".text; features: .cfi_startproc;" FEATURES ".cfi_endproc; .section .rodata; packed:" FEATURES "packed_end: .text");
+extern unsigned features(void);
+extern const char packed[], packed_end[];
+
+static void shared_code(void)
+{
+    int files[] = { memfd_create("code", 0), open("code", O_RDWR | O_CREAT, 0700) };
+    char *code = 0, stored[64];
+    for (int i = 0; i < 2; i++) {
+        CHECK(write(files[i], packed, packed_end - packed) > 0);
+        code = mmap(0, 4096, PROT_READ | PROT_EXEC, MAP_SHARED, files[i], 0);
+        CHECK(code != MAP_FAILED && ((unsigned (*)(void))code)() == features());
+    }
+    /* The files keep their content, and the mapping stays shared. */
+    for (int i = 0; i < 2; i++)
+        CHECK(pread(files[i], stored, sizeof stored, 0) > 0 && !memcmp(stored, packed, packed_end - packed));
+    CHECK(pwrite(files[1], "z", 1, packed_end - packed) == 1 && code[packed_end - packed] == 'z');
+    CHECK(((unsigned (*)(void))code)() == features());
+    CHECK(mprotect(code, 4096, PROT_READ | PROT_WRITE) == 0);
+    code[0] = 'x';
+    CHECK(pread(files[1], stored, 1, 0) == 1 && stored[0] == 'x');
+}
+
 int main(int count, char **args)
 {
     alarm(120);
@@ -295,5 +387,8 @@ int main(int count, char **args)
     CASE(trunc_readonly);
     CASE(rwf_append);
     CASE(spawned_child);
+    CASE(acls);
+    CASE(first_process);
+    CASE(shared_code);
     CHECK(!"the argument names a case");
 }

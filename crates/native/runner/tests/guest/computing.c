@@ -1,5 +1,6 @@
 /* Threads and processes that compute without syscalls. Runs the scenario that its argument names. */
 #define _GNU_SOURCE
+#include <elf.h>
 #include <fcntl.h>
 #include <pthread.h>
 #include <setjmp.h>
@@ -9,6 +10,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/uio.h>
 #include <sys/wait.h>
 #include <ucontext.h>
@@ -160,11 +162,31 @@ static void check_fault_address(int signal, siginfo_t *info, void *context)
     siglongjmp(after_fault, 1);
 }
 
-/* Has a library of .NET, and treats its generated code as V8 and .NET do. */
+/* Maps a library that exports what .NET's does. */
+static void map_runtime_library(void)
+{
+    enum { BYTES = 1 << 20 };
+    struct library {
+        Elf64_Ehdr header;
+        Elf64_Phdr segments[2];
+        Elf64_Dyn dynamic[2];
+        char names[32];
+    } content = {
+        { ELFMAG, .e_phoff = sizeof(Elf64_Ehdr), .e_phnum = 2 },
+        { { PT_LOAD, .p_filesz = BYTES },
+          { PT_DYNAMIC, .p_offset = __builtin_offsetof(struct library, dynamic), .p_filesz = sizeof content.dynamic } },
+        { { DT_STRTAB, __builtin_offsetof(struct library, names) }, { DT_STRSZ, sizeof content.names } },
+        "\0coreclr_initialize",
+    };
+    int library = open("/any-name", O_RDWR | O_CREAT, 0755);
+    must(write(library, &content, sizeof content) > 0 && !ftruncate(library, BYTES));
+    must(mmap(0, BYTES, PROT_EXEC, MAP_PRIVATE, library, 0) != MAP_FAILED);
+}
+
+/* Treats its generated code as V8 and .NET do. */
 static void runtime(void)
 {
-    int library = open("/libcoreclr.so", O_RDWR | O_CREAT, 0755);
-    must(!ftruncate(library, 4096) && mmap(0, 4096, PROT_EXEC, MAP_PRIVATE, library, 0) != MAP_FAILED);
+    map_runtime_library();
     int memory = memfd_create("code", 0);
     must(!ftruncate(memory, 4096));
     char *writable = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, memory, 0);
@@ -195,6 +217,64 @@ static void pausing_loop(void)
 static void pausing(void)
 {
     beside_sleeper(10, pausing_loop);
+}
+
+/* Each function has one site. `stamp_to` stores the CPU's number, and a jump to `after_stamp` enters a patch. */
+extern uint64_t stamp(uint64_t kept_in_rcx), stamp_to(int *cpu);
+extern void relax(void), relax_and_return(void);
+extern const unsigned char stamp_site[], after_stamp[], store_cpu[];
+asm(".text; stamp: .cfi_startproc; mov %rdi, %rcx; stamp_site: rdtsc; after_stamp: shl $32, %rdx; or %rdx, %rax;"
+    "sub %rdi, %rcx; jz 1f; ud2; 1: ret; .cfi_endproc;"
+    "stamp_to: .cfi_startproc; rdtscp; store_cpu: mov %ecx, 4(%rdi); ret; .cfi_endproc;"
+    "relax: .cfi_startproc; pause; mov done(%rip), %eax; ret; .cfi_endproc;"
+    "relax_and_return: .cfi_startproc; pause; ret; .cfi_endproc");
+
+static void check_store_address(int signal, siginfo_t *info, void *context)
+{
+    must(((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP] == (greg_t)store_cpu);
+    siglongjmp(after_fault, 1);
+}
+
+static void hot_loop(void)
+{
+    for (uint64_t last = 0, now; !done; last = now) {
+        int cpu[2] = { 1, 1 };
+        must((now = stamp(last)) >= last);
+        stamp_to(cpu);
+        must(cpu[1] == 0);
+        relax();
+    }
+}
+
+static void hot(void)
+{
+    for (int i = 0; i < 1100; i++)
+        relax_and_return();
+    must(!memcmp(relax_and_return, "\xf3\x90", 2));
+    beside_sleeper(50, hot_loop);
+    must(*stamp_site == 0xe9 && store_cpu[-2] == 0xe9 && *(volatile unsigned char *)relax == 0xe9);
+
+    ((void (*)(long, long, long, long))after_stamp)(5, 0, 0, 5);
+    sigaction(SIGSEGV, &(struct sigaction){.sa_sigaction = check_store_address, .sa_flags = SA_SIGINFO}, 0);
+    if (!sigsetjmp(after_fault, 1))
+        stamp_to(0);
+}
+
+/* Linux gives nice 0, 5 and 19 the weights 1024, 335 and 15. */
+static void priorities(void)
+{
+    volatile long *counts = mmap(0, 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    int levels[] = { 0, 5, 19 };
+    for (int i = 0; i < 3; i++) {
+        if (fork())
+            continue;
+        must(!setpriority(PRIO_PROCESS, 0, levels[i]));
+        for (;; counts[i]++)
+            getppid();
+    }
+    sleep(3);
+    must(counts[0] > 2.7 * counts[1] && counts[0] < 3.4 * counts[1]);
+    must(counts[0] > 40 * counts[2] && counts[0] < 100 * counts[2]);
 }
 
 /* Computes in bursts of many milliseconds, in vector registers and in pages that it shares with its parent at first. */
@@ -391,6 +471,6 @@ int main(int count, char **args)
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
     SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
-    SCENARIO(lonely); SCENARIO(reserving); SCENARIO(runtime); SCENARIO(pairs);
+    SCENARIO(lonely); SCENARIO(reserving); SCENARIO(runtime); SCENARIO(pairs); SCENARIO(hot); SCENARIO(priorities);
     return 2;
 }

@@ -39,6 +39,9 @@ const TESTS: &[Test] = &[
     ("map_sync", syscall_case),
     ("trunc_readonly", syscall_case),
     ("rwf_append", syscall_case),
+    ("acls", syscall_case),
+    ("first_process", syscall_case),
+    ("shared_code", syscall_case),
     ("spawned_child", second_process_gets_a_worker),
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
@@ -55,6 +58,8 @@ const TESTS: &[Test] = &[
     ("counter_of_a_runtime_survives_a_move", replication::counter_of_a_runtime_survives_a_move),
     ("backup_need_not_replay_a_long_step", replication::backup_need_not_replay_a_long_step),
     ("pause_yields", replication::pause_yields),
+    ("hot_instructions_become_jumps", replication::hot_instructions_become_jumps),
+    ("priorities_decide_the_shares", replication::priorities_decide_the_shares),
     ("unread_log_has_no_pages", replication::unread_log_has_no_pages),
     ("detached_processes_replay", replication::detached_processes_replay),
     ("detached_process_is_recalled", replication::detached_process_is_recalled),
@@ -122,6 +127,7 @@ fn create_machine_with_cpus(program: &Path, args: &[&str], cpus: u32) -> NativeM
         sysctls: Default::default(),
         has_orbit_port: false,
         log_bytes: 4096,
+        no_code_patches: false,
         volumes: Vec::new(),
     };
     NativeMachine::new(libos_config, root, CpuChoice::default()).expect("create the machine")

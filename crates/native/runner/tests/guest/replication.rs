@@ -154,6 +154,15 @@ pub(super) fn pause_yields(_: &str, directory: &Path) {
     assert_eq!(run(&mut machine(directory, "pausing"), END, u64::MAX).1, Some(0));
 }
 
+pub(super) fn hot_instructions_become_jumps(_: &str, directory: &Path) {
+    Pair::run(directory, "hot", LogReaders::Backup);
+}
+
+pub(super) fn priorities_decide_the_shares(_: &str, directory: &Path) {
+    // Time passes with the steps alone.
+    assert_eq!(run(&mut machine(directory, "priorities"), END, u64::MAX), (String::new(), Some(0)));
+}
+
 pub(super) fn unread_log_has_no_pages(_: &str, directory: &Path) {
     for scenario in ["large", "generated", "recalled"] {
         let pair = Pair::run(directory, scenario, LogReaders::None);

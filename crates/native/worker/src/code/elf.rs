@@ -5,9 +5,12 @@
 //! Source: elf(5); Linux Standard Base Core Specification 5.0, section 10.6, "Exception Frames".
 
 use super::{Faulting, Reader, Sites, find_sites, overlay};
-use object::elf::{FileHeader64, PT_GNU_EH_FRAME, PT_LOAD, ProgramHeader64, SHF_EXECINSTR, SectionHeader64};
+use object::elf::{
+    DT_STRSZ, DT_STRTAB, Dyn64, FileHeader64, PT_DYNAMIC, PT_GNU_EH_FRAME, PT_LOAD, ProgramHeader64, SHF_EXECINSTR,
+    SectionHeader64,
+};
 use object::pod::Pod;
-use object::read::elf::{FileHeader, ProgramHeader, SectionHeader};
+use object::read::elf::{Dyn, FileHeader, ProgramHeader, SectionHeader};
 use object::{I32, LittleEndian as LE, U32};
 use std::ops::Range;
 
@@ -15,6 +18,7 @@ use std::ops::Range;
 /// entries relative to the header.
 const TABLE_FORMAT: [u8; 4] = [1, 0x1b, 0x03, 0x3b];
 const MAX_PROGRAM_HEADERS: u16 = 128;
+const MAX_DYNAMIC_ENTRIES: u64 = 512;
 const TABLE_HEADER_BYTES: u64 = 12;
 /// An entry holds the addresses of a function and of its frame description entry (FDE).
 type TableEntry = [I32<LE>; 2];
@@ -35,7 +39,11 @@ struct Functions<'a> {
     segments: Vec<ProgramHeader64<LE>>,
 }
 
-impl Functions<'_> {
+impl<'a> Functions<'a> {
+    fn new(file: Reader<'a>, header: &FileHeader64<LE>) -> Self {
+        Self { file, segments: read_table(file, header.e_phoff(LE), header.e_phnum(LE).min(MAX_PROGRAM_HEADERS)) }
+    }
+
     /// Returns a position as a file offset and as an address. `start` selects which of the two `position` is.
     fn locate(&self, position: u64, start: fn(&ProgramHeader64<LE>, LE) -> u64) -> Option<(u64, u64)> {
         self.segments.iter().filter(|segment| segment.p_type(LE) == PT_LOAD).find_map(|segment| {
@@ -72,6 +80,17 @@ impl Functions<'_> {
     }
 }
 
+/// Returns the file offsets of the string table with the names of the exported and imported symbols.
+pub(crate) fn dynamic_names(file: Reader) -> Option<Range<u64>> {
+    let functions = Functions::new(file, &read(file, 0)?);
+    let dynamic = functions.segments.iter().find(|segment| segment.p_type(LE) == PT_DYNAMIC)?;
+    let count = (dynamic.p_filesz(LE) / size_of::<Dyn64<LE>>() as u64).min(MAX_DYNAMIC_ENTRIES);
+    let entries: Vec<Dyn64<LE>> = read_table(file, dynamic.p_offset(LE), count as u16);
+    let value = |tag| entries.iter().find(|entry| entry.d_tag(LE) == tag).map(|entry| entry.d_val(LE));
+    let (offset, _) = functions.locate(value(DT_STRTAB)?, ProgramHeader::p_vaddr)?;
+    Some(offset..offset.checked_add(value(DT_STRSZ)?)?)
+}
+
 /// Returns the sites in the part `mapped` of an ELF file, which `memory` reads. All positions are file offsets.
 /// Returns `None` if that part holds no code.
 ///
@@ -83,8 +102,7 @@ pub(crate) fn find_sites_in_file(
     faulting: Faulting,
 ) -> Option<Sites> {
     let header = read::<FileHeader64<LE>>(file, 0)?;
-    let functions =
-        Functions { file, segments: read_table(file, header.e_phoff(LE), header.e_phnum(LE).min(MAX_PROGRAM_HEADERS)) };
+    let functions = Functions::new(file, &header);
     let headers: Vec<SectionHeader64<LE>> = read_table(file, header.e_shoff(LE), header.e_shnum(LE));
     let is_code = |section: &&SectionHeader64<LE>| section.sh_flags(LE).contains(SHF_EXECINSTR);
     let mut sections: Vec<_> = headers.iter().filter(is_code).filter_map(|section| section.file_range(LE)).collect();

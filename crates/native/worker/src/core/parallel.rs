@@ -10,6 +10,7 @@
 
 use super::{Core, QUANTUM_STEPS, RSP, RunState};
 use crate::host_clock::HostClock;
+use crate::hot_instruction::HotInstruction;
 use crate::patch::Stubs;
 use crate::peers;
 use crate::platform::UnlockedCopies;
@@ -104,6 +105,7 @@ pub(crate) struct ControlOutcome {
 
 /// A thread that a worker runs without the lock. It is not in the heap.
 pub(crate) struct UnlockedThread {
+    cpu: usize,
     regs: Regs,
     clocks: Option<ClockSyscalls>,
     /// Writable mappings of this process, in which the thread probably has the time stored.
@@ -120,7 +122,7 @@ pub(crate) struct GuestExit {
 impl UnlockedThread {
     /// Runs the thread up to its next step that needs the library OS, or until it is interrupted.
     pub(crate) fn run(self, host_clock: &mut HostClock) -> GuestExit {
-        let Self { mut regs, clocks, writable, is_faulting } = self;
+        let Self { cpu, mut regs, clocks, writable, is_faulting } = self;
         let store = |addr: u64, bytes: [u8; 16]| {
             let fits = |range: &Range<u64>| range.contains(&addr) && range.end - addr >= bytes.len() as u64;
             let is_writable = writable.iter().any(fits);
@@ -130,6 +132,11 @@ impl UnlockedThread {
             is_writable
         };
         let trap = enter::run(&mut regs, &mut 0, |regs, stub| {
+            if let Some((instruction, index)) = HotInstruction::decode_exit(stub) {
+                instruction.write_results(regs, peers::read_time(host_clock.now_ns(is_faulting), VirtTime(0)), cpu);
+                regs.pc = Stubs::return_address(index);
+                return true;
+            }
             let is_clock_syscall = stub & COUNTER_STUB == 0 && ClockSyscalls::destination(regs).is_some();
             let Some(clocks) = clocks else { return false };
             if !is_clock_syscall {
@@ -272,6 +279,7 @@ impl Core {
         self.platform.prepare_unlocked_run();
         let addrs = [self.regs.general[RSP], self.parallel.cpus[cpu].clock_addr];
         let thread = UnlockedThread {
+            cpu,
             regs: self.regs,
             clocks: self.os.clock_syscalls(),
             writable: addrs.map(|addr| self.platform.writable_mapping(addr)),

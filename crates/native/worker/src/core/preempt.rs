@@ -2,9 +2,8 @@
 
 use super::{Core, RunState};
 use crate::call_counter::INNER_DISTANCES;
-use crate::counter::{
-    CounterPatch, Generator, MAX_INSTRUCTION_BYTES, Origin, Trace, decode, is_traceable, reads_thread_state,
-};
+use crate::counter::{CounterPatch, MAX_INSTRUCTION_BYTES, Origin, Trace, decode, is_traceable, reads_thread_state};
+use crate::generator::Generator;
 use crate::platform::AppliedPatch;
 use crate::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
 use crate::sys::memory::is_guest_address;
@@ -168,7 +167,7 @@ impl Core {
         let pages = std::mem::take(&mut self.preempted_pages);
         let space = self.platform.space;
         if std::mem::take(&mut self.is_mid_step) {
-            self.regs.pc = self.counters.original_pc(self.regs.pc);
+            self.regs.pc = self.original_pc();
             // Normalize the vector registers in the same way as a replica that loads them.
             let vectors = self.platform.fpstate();
             self.platform.set_fpstate(&vectors);
@@ -290,10 +289,10 @@ impl Core {
         self.platform.read(space, site.addr, &mut code).ok().filter(|()| code == site.code)?;
         let origin = self.origin(space, site.addr);
         if origin != Origin::File {
-            match self.generator(space) {
+            match self.platform.generator(space)? {
                 Generator::HotSpot if reads_thread_state(&decode(&code, site.addr)) => {}
                 Generator::V8 | Generator::DotNet => return self.add_call_counter(site),
-                Generator::HotSpot | Generator::Unknown => return None,
+                Generator::HotSpot => return None,
             }
         }
         let CounterPatch { index, patch } = self.counters.patch(&mut self.stubs, site.addr, &code, origin)?;
@@ -316,11 +315,6 @@ impl Core {
         } else {
             Origin::PrivateMemory
         }
-    }
-
-    fn generator(&self, space: AddressSpaceId) -> Generator {
-        let mut generators = self.os.code_file_names(space).filter_map(|name| Generator::in_file(&name));
-        generators.next().unwrap_or(Generator::Unknown)
     }
 
     fn add_call_counter(&mut self, site: &CounterSite) -> Option<()> {
@@ -380,10 +374,18 @@ impl Core {
         true
     }
 
-    /// Returns the address in the program of the running thread's instruction, which a counter may have moved.
+    /// Returns the address in the program of the running thread's instruction, which a jump to a stub may have replaced.
+    fn original_pc(&self) -> u64 {
+        if is_guest_address(self.regs.pc) {
+            return self.regs.pc;
+        }
+        self.counters.original_pc(self.stubs.original_pc(self.regs.pc))
+    }
+
+    /// Like [`Core::original_pc`], but also for an instruction that a counter's call has replaced.
     pub(super) fn faulting_pc(&mut self) -> u64 {
         let Some(distance) = self.counters.calls.distance_to_return(self.regs.pc) else {
-            return self.counters.original_pc(self.regs.pc);
+            return self.original_pc();
         };
         let mut return_address = [0; 8];
         let below_stack = self.regs.general[STACK_POINTER].wrapping_sub(8);
@@ -396,9 +398,10 @@ impl Core {
     /// Single-steps the running thread, and returns the best place for a counter. Never makes a step.
     pub(crate) fn find_counter_site(&mut self) -> Option<CounterSite> {
         let space = self.platform.space;
-        let mut trace = Trace::new(self.generator(space));
+        let mut trace = Trace::new(self.platform.generator(space));
         trace.avoid_known_targets(&self.counters);
-        if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
+        let may_trace = self.is_mid_step && self.regs.general[FLAGS] & TRAP_FLAG == 0;
+        if !may_trace || !self.platform.is_mapped_here() || !self.platform.patches_code() {
             return None;
         }
         self.platform.refresh_faulting();
@@ -452,7 +455,7 @@ impl Core {
 
     pub(crate) fn thread_state(&mut self) -> ThreadState {
         let (scans, copied_file_bytes) = self.platform.side_effects();
-        let registers = encode_registers(&Regs { pc: self.counters.original_pc(self.regs.pc), ..self.regs });
+        let registers = encode_registers(&Regs { pc: self.original_pc(), ..self.regs });
         ThreadState { registers, vectors: self.platform.fpstate(), scans, copied_file_bytes }
     }
 }

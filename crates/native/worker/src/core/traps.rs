@@ -1,7 +1,9 @@
 //! Trap handling: emulates non-deterministic instructions and turns other traps into guest faults.
 
 use super::{Core, RAX, RSP};
-use crate::code::{CPUID, PAUSE, RANDOM, RDTSC, SYSTEM};
+use crate::code::{CPUID, RANDOM, SYSTEM};
+use crate::hot_instruction::{self, HotInstruction, SEARCH_DISTANCE, SiteAction};
+use crate::patch::CS_PREFIX;
 use crate::sys::enter::{GENERAL_PROTECTION, PAGE_FAULT, Trap};
 use pollux_libos::{Access, Backend, Fault, FaultKind};
 
@@ -11,6 +13,10 @@ const RBX: usize = 3;
 const FLAGS: usize = 16;
 /// The six arithmetic flags. Carry is bit 0.
 const ARITHMETIC_FLAGS: u64 = 0x8d5;
+
+/// Opcodes.
+const NOP: u8 = 0x90;
+const RET: u8 = 0xc3;
 
 /// Trap numbers and page fault error code bits.
 const INVALID_OPCODE: u64 = 6;
@@ -65,9 +71,11 @@ impl Core {
             trap = self.finish_iterations(trap);
         }
         self.count_step();
-        if let Some((len, yields)) = self.emulate(trap.number) {
-            self.regs.pc += len;
-            return self.finish_emulation(yields);
+        if is_fetch && self.scan_shared_code(trap.addr) {
+            return self.finish_emulation(false);
+        }
+        if self.emulate(trap.number) {
+            return;
         }
         if trap.number == INVALID_OPCODE && (self.enter_pair() || self.remove_counter_around_pc()) {
             return self.finish_emulation(false);
@@ -106,43 +114,112 @@ impl Core {
         true
     }
 
-    /// Emulates a trapped instruction. Returns its length, and whether the thread gives way.
-    fn emulate(&mut self, trap_number: u64) -> Option<(u64, bool)> {
+    /// Scans the shared mapping in which a fetch from `addr` has faulted. Returns `false` for a real fault.
+    fn scan_shared_code(&mut self, addr: u64) -> bool {
+        let is_generated = self.os.is_generated_code(self.platform.space, addr..addr.saturating_add(1));
+        self.platform.scan_shared_code(addr, self.regs.pc, is_generated)
+    }
+
+    /// Emulates a trapped instruction, and completes its step. Returns `false` for another trap.
+    fn emulate(&mut self, trap_number: u64) -> bool {
         let pc = self.regs.pc;
         let space = self.platform.space;
         let mut code = [0; 5];
         let code_len =
             (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
         let prefixes = code.iter().take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
+        if trap_number == GENERAL_PROTECTION {
+            let mut candidates = [0, prefixes].into_iter();
+            let at = |start: usize| Some((start, HotInstruction::at_start_of(&code[start..code_len])?));
+            if let Some((start, instruction)) = candidates.find_map(at) {
+                if start == 0 {
+                    self.count_trap(instruction);
+                }
+                self.regs.pc += (start + instruction.len()) as u64;
+                self.emulate_hot_instruction(instruction);
+                return true;
+            }
+            // Another CPU has patched the instruction since this trap.
+            if self.moved_copy_of(pc + 2 + u64::from(code[0] == CS_PREFIX)).is_some() {
+                self.finish_emulation(false);
+                return true;
+            }
+        }
         let (prefixes, code) = code[..code_len].split_at(prefixes);
         let general = &mut self.regs.general;
         match (trap_number, code) {
-            // `rdtsc` and `rdtscp` return virtual time in nanoseconds.
-            (GENERAL_PROTECTION, [0x0f, 0x31 | RDTSC, ..]) => self.emulate_rdtsc(),
-            (GENERAL_PROTECTION, [0x0f, 0x01 | SYSTEM, 0xf9, ..]) => {
-                general[RCX] = self.os.selected_cpu().unwrap_or(0) as u64;
-                self.emulate_rdtsc();
-            }
             (GENERAL_PROTECTION, [0x0f, 0xa2 | CPUID, ..]) => {
                 let index = self.os.selected_cpu().unwrap_or(0) as u32;
                 let result = self.cpu.lookup_on(general[RAX] as u32, general[RCX] as u32, index, self.os.config().cpus);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
-            (GENERAL_PROTECTION, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),
             (GENERAL_PROTECTION, [0x0f, SYSTEM, 0xd0, ..]) => {
                 general[RAX] = self.cpu.components();
                 general[RDX] = 0;
             }
             (INVALID_OPCODE, [0x0f, RANDOM, modrm @ 0xf0..=0xff, ..]) => self.emulate_rdrand(prefixes, *modrm),
-            _ => return None,
+            _ => return false,
         }
-        Some((prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | RDTSC | CPUID) { 2 } else { 3 }, false))
+        self.regs.pc += prefixes.len() as u64 + if matches!(code[1], 0xa2 | CPUID) { 2 } else { 3 };
+        self.finish_emulation(false);
+        true
     }
 
-    fn emulate_rdtsc(&mut self) {
-        let ns = self.read_clock().0;
-        self.regs.general[RAX] = ns & 0xffff_ffff;
-        self.regs.general[RDX] = ns >> 32;
+    /// Handles an exit through the stub of a hot instruction.
+    pub(super) fn handle_patched_instruction(&mut self, stub: u32) {
+        let (instruction, _) = HotInstruction::decode_exit(stub).expect("the caller has checked the stub");
+        self.count_step();
+        self.emulate_hot_instruction(instruction);
+    }
+
+    /// Completes the step of an instruction, which `pc` follows.
+    fn emulate_hot_instruction(&mut self, instruction: HotInstruction) {
+        if instruction == HotInstruction::Pause {
+            self.finish_emulation(self.os.has_pending_work());
+        } else {
+            let now = self.read_clock();
+            instruction.write_results(&mut self.regs, now, self.os.selected_cpu().unwrap_or(0));
+            self.finish_emulation(false);
+        }
+        self.redirect_into_stub();
+    }
+
+    /// Counts a trap at `pc`, and changes the code there if it is hot.
+    fn count_trap(&mut self, instruction: HotInstruction) {
+        let site = self.regs.pc;
+        let space = self.platform.space;
+        if !self.platform.is_file_code(space, site) || !self.may_patch(space, site) {
+            return;
+        }
+        let is_pause = instruction == HotInstruction::Pause;
+        match self.trap_counts.count(site, is_pause && self.os.has_pending_work()) {
+            SiteAction::Patch => {
+                if self.patch_instruction(site, instruction).is_some() {
+                    self.trap_counts.forget(site);
+                }
+                self.count_lack_of_stubs();
+            }
+            SiteAction::Restore if is_pause && self.is_return(site + 2) => {
+                self.platform.patch_code(space, site + 1, vec![NOP]);
+            }
+            SiteAction::Restore | SiteAction::Keep => {}
+        }
+    }
+
+    fn is_return(&mut self, addr: u64) -> bool {
+        let mut code = [0];
+        self.platform.read(self.platform.space, addr, &mut code).is_ok() && code == [RET]
+    }
+
+    fn patch_instruction(&mut self, site: u64, instruction: HotInstruction) -> Option<()> {
+        let space = self.platform.space;
+        let range = self.platform.code_around(site, SEARCH_DISTANCE)?;
+        let mut code = vec![0; (range.end - range.start) as usize];
+        self.platform.read(space, range.start, &mut code).ok()?;
+        let moved = hot_instruction::movable_instruction(&code, (site - range.start) as usize + instruction.len())?;
+        let patch = self.stubs.patch_instruction(site, instruction, moved)?;
+        self.platform.write_stub(patch.stub.0, &patch.stub.1).then_some(())?;
+        self.platform.patch_code(space, patch.site.0, patch.site.1).map(drop)
     }
 
     /// Emulates `rdrand` and `rdseed` from the machine's seed, and `rdpid`, which shares their opcode.

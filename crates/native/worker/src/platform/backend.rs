@@ -9,8 +9,8 @@ use crate::sys::memory;
 use crate::sys::vectors::VectorState;
 use crate::unfilled::Source;
 use pollux_libos::{
-    AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection, RangeMap, SharedMemoryId,
-    TaskId,
+    AddressSpaceId, Backend, FileReader, FileSegment, MapChange, OutOfMemory, PAGE_CACHE, Protection, RangeMap,
+    SharedMemoryId, TaskId,
 };
 use pollux_runner_interface::memory_file::OBJECT_BYTES;
 use pollux_runner_interface::write_log::WriteKind;
@@ -25,6 +25,7 @@ fn end_replica(error: std::io::Error) -> OutOfMemory {
 
 impl Platform {
     fn protect(&mut self, space: AddressSpaceId, range: Range<u64>, protection: Protection) -> Result<(), OutOfMemory> {
+        self.drop_code_copies_in(space, range.clone())?;
         if protection.execute {
             // Syscall sites and non-deterministic instructions (`cpuid`, `rdrand`) are rewritten in place. Copy the
             // pages first, because other processes may use them as data.
@@ -115,6 +116,24 @@ impl Backend for Platform {
         self.load_shared(space, addr, image_offset, from)
     }
 
+    fn load_segment(
+        &mut self,
+        space: AddressSpaceId,
+        addr: u64,
+        segment: FileSegment,
+        read_file: &mut FileReader<'_>,
+    ) -> Result<(), OutOfMemory> {
+        self.load_shared_from_file(space, addr, segment, read_file)
+    }
+
+    fn has_code(&self, segment: FileSegment, addr: u64) -> bool {
+        self.image_cache.has_scanned(segment, addr)
+    }
+
+    fn forget_segments(&mut self, file: u64) {
+        self.drop_segments_of(file).expect("free the segments of a file");
+    }
+
     fn prepare_elf_code(
         &mut self,
         space: AddressSpaceId,
@@ -128,29 +147,19 @@ impl Backend for Platform {
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         self.finish_copies();
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.recent_scans.clear();
-        let is_scanned = false;
-        let is_file_code = false;
-        let was_writable = false;
-        let is_cow = false;
         match change {
             MapChange::Anonymous { start, len, protection } => {
                 let offset = self.allocate(len)?;
-                let region =
-                    Region { offset, protection, object: None, is_scanned, is_file_code, was_writable, is_cow };
+                let region = Region::new(offset, protection);
                 self.mark_untouched(&(start..start + len), &region);
                 self.insert_region(space, start..start + len, region)
             }
             MapChange::Object { start, len, protection, object, offset, is_private } => {
+                if protection.write && !is_private {
+                    self.drop_code_copies(object)?;
+                }
                 let offset = self.objects.get(object).ok_or(OutOfMemory)?.offset + offset;
-                let region = Region {
-                    offset,
-                    protection,
-                    object: Some(object),
-                    is_scanned,
-                    is_file_code,
-                    was_writable,
-                    is_cow: is_private,
-                };
+                let region = Region { object: Some(object), is_cow: is_private, ..Region::new(offset, protection) };
                 self.insert_region(space, start..start + len, region)?;
                 // Code is patched in place, which must not change the file.
                 if protection.execute { self.unshare(space, start..start + len) } else { Ok(()) }
@@ -207,6 +216,9 @@ impl Backend for Platform {
     }
 
     fn resize_object(&mut self, id: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {
+        if self.objects.get(id).is_some_and(|object| len < object.len) {
+            self.forget_shared_code(id)?;
+        }
         self.wait_for_copies(id, len..u64::MAX);
         let SharedObject { offset, len: old_len } = self.objects.resize(id, len).ok_or(OutOfMemory)?;
         let changed = offset + len.min(old_len)..offset + len.max(old_len);
@@ -309,6 +321,7 @@ impl Backend for Platform {
     }
 
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
+        self.forget_shared_code(id)?;
         self.wait_for_copies(id, offset..offset + from.len() as u64);
         let object = self.objects.get(id).ok_or(OutOfMemory)?;
         if id == PAGE_CACHE {
@@ -322,6 +335,7 @@ impl Backend for Platform {
     }
 
     fn clear_object(&mut self, id: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory> {
+        self.forget_shared_code(id)?;
         self.wait_for_copies(id, range.clone());
         let object = self.objects.get(id).ok_or(OutOfMemory)?;
         let extent = object.offset + range.start..object.offset + range.end.min(object.len);
@@ -329,6 +343,7 @@ impl Backend for Platform {
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {
+        self.forget_shared_code(id).expect("an object that is dropped has no mappings");
         self.wait_for_copies(id, 0..u64::MAX);
         let Some(object) = self.objects.get(id) else { return };
         self.ram.file_writes.stop(object.offset);

@@ -1,8 +1,7 @@
 //! Replaces non-deterministic instructions (`code`) with traps before they can run.
 //!
 //! An ELF file is scanned when it is mapped as executable. Any other region is scanned at its first instruction fetch,
-//! and again after its protection has changed from writable to executable. Shared mappings are never patched, since that
-//! would change their file.
+//! and again after its protection has changed from writable to executable. Shared mappings are in `shared_code`.
 //!
 //! The CPU can also trap `rdtsc` and `cpuid` itself (*faulting*). The host's kernel then writes a control register at each
 //! switch to or from a worker, which in a VM costs several times as much as the switch. Faulting therefore starts only
@@ -11,6 +10,7 @@
 
 use super::{Platform, Region, to_oom};
 use crate::code::{self, Faulting};
+use crate::generator::{self, Generator};
 use crate::sys::sandbox;
 use pollux_libos::{AddressSpaceId, Backend, FileReader, OutOfMemory, Protection};
 use pollux_runner_interface::memory_file::PAGE;
@@ -84,7 +84,7 @@ impl Platform {
     /// With several CPUs nothing is replayed, and no thread has to give way at `pause`. The other traps hide that the guest
     /// may continue on another host.
     fn needs_trap(&self, site: &code::Site) -> bool {
-        !self.is_parallel || !matches!(site.trap, code::PAUSE | code::RANDOM)
+        self.patches_code() && (!self.is_parallel || !matches!(site.trap, code::PAUSE | code::RANDOM))
     }
 
     /// Implements [`Backend::prepare_elf_code`].
@@ -98,17 +98,23 @@ impl Platform {
         if self.regions(space)?.overlapping(range.clone()).all(|(_, region)| region.is_scanned) {
             return Ok(());
         }
+        if !self.patches_code() {
+            return self.mark_elf_scanned(space, range, None);
+        }
         let to_addr = |offset: u64| range.start + (offset - file_offset);
         let may_differ = |(_, region): (_, &Region)| region.protection.write || region.was_writable;
         let is_required = self.regions(space)?.overlapping(range.clone()).any(may_differ);
         let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required };
         let platform = RefCell::new(&mut *self);
         let read_file = RefCell::new(read_file);
+        let file = |offset, to: &mut [u8]| {
+            let len = read_file.borrow_mut()(*platform.borrow_mut(), offset, to);
+            to[len..].fill(0);
+        };
+        let is_large = range.end - range.start >= generator::MIN_CODE_BYTES;
+        let generator = if is_large { Generator::in_file(&file) } else { None };
         let sites = code::elf::find_sites_in_file(
-            &|offset, to| {
-                let len = read_file.borrow_mut()(*platform.borrow_mut(), offset, to);
-                to[len..].fill(0);
-            },
+            &file,
             &|offset, to| platform.borrow_mut().read(space, to_addr(offset), to).unwrap_or_else(|_| to.fill(0)),
             file_offset..file_offset + (range.end - range.start),
             faulting,
@@ -130,14 +136,25 @@ impl Platform {
             let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
             self.ram.write(region.offset + (addr - found.start), &[site.trap]).map_err(to_oom)?;
         }
+        self.mark_elf_scanned(space, range, generator)
+    }
+
+    fn mark_elf_scanned(
+        &mut self,
+        space: AddressSpaceId,
+        range: Range<u64>,
+        generator: Option<Generator>,
+    ) -> Result<(), OutOfMemory> {
+        let patches_code = self.patches_code();
         let regions = self.regions(space)?;
         regions.update(range.clone(), |region| {
             region.is_scanned = true;
-            region.is_file_code = !region.protection.write;
+            region.is_file_code = patches_code && !region.protection.write;
+            region.generator = generator;
         });
         let scanned: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
         for (range, region) in scanned {
-            self.image_cache.mark_scanned(region.file_range(&range));
+            self.image_cache.mark_scanned(region.file_range(&range), generator);
             self.map_region(space, &range, &region)?;
         }
         Ok(())
@@ -177,34 +194,46 @@ impl Platform {
         }
     }
 
-    /// Scans the region in which a fetch from `addr` has faulted, for the instruction at `pc`. Returns `false` for a real fault.
-    pub(crate) fn scan_code(&mut self, addr: u64, pc: u64) -> bool {
-        let Some((range, region)) = self.region_at(addr) else { return false };
+    /// Returns the region in which a fetch from `addr` has faulted, if that is because it has not been scanned.
+    pub(super) fn unscanned_region_at(&self, addr: u64) -> Option<(Range<u64>, Region)> {
+        let (range, region) = self.region_at(addr)?;
         // A private mapping still shows its file only where the file has grown since the mapping became executable.
         let shows_file = region.is_cow && region.object.is_some();
-        if !region.protection.execute || region.is_scanned || shows_file || self.is_beyond_eof(addr) {
-            return false;
+        let needs_scan = region.protection.execute && !region.is_scanned && !shows_file && !self.is_beyond_eof(addr);
+        needs_scan.then_some((range, region))
+    }
+
+    /// Returns the instructions to trap in a region, in which a fetch from `addr` has faulted for the instruction at `pc`.
+    pub(super) fn find_sites(&self, range: &Range<u64>, region: &Region, addr: u64, pc: u64) -> Vec<code::Site> {
+        if !self.patches_code() {
+            return Vec::new();
         }
         // The code must not change between the scan and its patches.
         self.workers.stop_others();
+        let backed = range.start..range.start + self.backed_len(range, region);
         let read = |addr, to: &mut [u8]| {
             self.ram.read(region.offset + (addr - range.start), to).unwrap_or_else(|_| to.fill(0));
         };
-        let code = code::overlay(&read, range.clone(), &code::zeros);
+        let code = code::overlay(&read, backed.clone(), &code::zeros);
         // The fetch may be of the rest of an instruction that began in the previous region.
         let known = if addr == pc { code::straight_line(&code, pc) } else { 0..0 };
-        let extents =
-            if region.object.is_none() { self.ram.data_ranges(region.file_range(&range)) } else { Vec::new() };
         let to_addr = |offset| range.start + (offset - region.offset);
         let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required: true };
-        let sites = extents.into_iter().flat_map(|extent| {
+        let sites = self.ram.data_ranges(region.file_range(&backed)).into_iter().flat_map(|extent| {
             code::find_sites(&code, to_addr(extent.start)..to_addr(extent.end), faulting, |at| {
                 known.contains(&at).then_some(known.start)
             })
             .patches
         });
-        let sites: Vec<_> = sites.filter(|site| self.needs_trap(site)).collect();
-        drop(code);
+        sites.filter(|site| self.needs_trap(site)).collect()
+    }
+
+    /// Scans the private region in which a fetch from `addr` has faulted, for the instruction at `pc`. Returns `false` for
+    /// another fault.
+    pub(crate) fn scan_code(&mut self, addr: u64, pc: u64) -> bool {
+        let found = self.unscanned_region_at(addr).filter(|(_, region)| region.object.is_none());
+        let Some((range, region)) = found else { return false };
+        let sites = self.find_sites(&range, &region, addr, pc);
         let is_patched = sites.iter().all(|site| {
             let offset = region.offset + (site.position - range.start);
             self.patched_at = Some(self.steps);
@@ -217,7 +246,7 @@ impl Platform {
         is_patched && self.allow_execution(range, region)
     }
 
-    fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {
+    pub(super) fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {
         self.start_faulting();
         let region = Region { is_scanned: true, ..region };
         self.regions(self.space).map(|regions| regions.insert(range.clone(), region)).is_ok()

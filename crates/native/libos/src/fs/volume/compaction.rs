@@ -80,12 +80,23 @@ impl FileSystem {
         writer: &VolumeWriter,
         transaction: &Transaction,
     ) -> Option<Geometry> {
+        let requested = self.take_requested_geometry(context, index);
         let volume = &self.vfs.volumes[index];
-        let Some(capacity) = self.disks.list[index].new_capacity.take() else {
-            return writer.needs_compaction(transaction, volume.metadata_bytes).then_some(volume.geometry);
-        };
-        let resized = volume.geometry.resized(capacity);
-        Some(resized.filter(|new| new.image_bytes <= context.config.volumes[index].bytes).unwrap_or(volume.geometry))
+        requested.or_else(|| writer.needs_compaction(transaction, volume.metadata_bytes).then_some(volume.geometry))
+    }
+
+    /// Returns the geometry after a resize, if one is requested.
+    fn take_requested_geometry(&mut self, context: &Context, index: usize) -> Option<Geometry> {
+        let capacity = self.disks.list[index].new_capacity.take()?;
+        let old = self.vfs.volumes[index].geometry;
+        Some(old.resized(capacity).filter(|new| new.image_bytes <= context.config.volumes[index].bytes).unwrap_or(old))
+    }
+
+    fn set_geometry(&mut self, index: usize, geometry: Geometry) {
+        let volume = &mut self.vfs.volumes[index];
+        let growth = geometry.capacity.saturating_sub(volume.geometry.capacity);
+        volume.headroom_bytes = volume.headroom_bytes.saturating_sub(growth);
+        volume.geometry = geometry;
     }
 
     /// Passes the transaction of a commit to `writer`, with the next part of a compaction if one is due.
@@ -97,6 +108,13 @@ impl FileSystem {
         transaction: Transaction,
     ) -> Result<(), &'static str> {
         let released = core::mem::take(&mut self.vfs.volumes[index].released);
+        if self.vfs.is_layer(index) {
+            if let Some(geometry) = self.take_requested_geometry(context, index) {
+                self.set_geometry(index, geometry);
+            }
+            writer.commit_data(released, self.vfs.volumes[index].geometry);
+            return Ok(());
+        }
         let start = Cursor { ino: ino_of(index, 0), offset: 0 };
         let mut checkpoint = Checkpoint::default();
         let Compaction { geometry, cursor } = if let Some(running) = self.disks.list[index].compaction.take() {
@@ -126,10 +144,7 @@ impl FileSystem {
             self.disks.list[index].compaction = Some(Compaction { geometry, cursor });
             return Ok(());
         }
-        let volume = &mut self.vfs.volumes[index];
-        let growth = geometry.capacity.saturating_sub(volume.geometry.capacity);
-        volume.headroom_bytes = volume.headroom_bytes.saturating_sub(growth);
-        volume.geometry = geometry;
+        self.set_geometry(index, geometry);
         if writer.compact(part, released, geometry) {
             Ok(())
         } else {

@@ -6,6 +6,7 @@
 
 use super::cache::{PageCache, Read};
 use super::compaction::Compaction;
+use super::layer;
 use super::paging::Paging;
 use super::volume_of;
 use crate::abi::Errno;
@@ -97,13 +98,21 @@ pub(crate) struct Disks {
     is_writeback_armed: bool,
     is_writeback_due: bool,
     is_closing: bool,
+    /// The last disk is the writable layer.
+    #[serde(default)]
+    has_layer: bool,
 }
 
 impl Disks {
     pub(crate) fn new(config: &LibosConfig) -> Self {
         let disk = |volume: &VolumeConfig| Disk {
             slot: volume.slot,
-            state: DiskState::Loading(Box::new(VolumeReader::new(volume.bytes))),
+            state: if volume.is_layer {
+                DiskState::Open(Box::new(VolumeWriter::without_log(layer::initial_geometry())))
+            } else {
+                DiskState::Loading(Box::new(VolumeReader::new(volume.bytes)))
+            },
+            is_mounted: volume.is_layer,
             ..Disk::default()
         };
         Self {
@@ -112,11 +121,16 @@ impl Disks {
             paging: Paging::new(config.max_memory),
             finished_reads: Vec::new(),
             in_flight: 0,
-            needs_poll: !config.volumes.is_empty(),
+            needs_poll: !config.persistent_volumes().is_empty(),
             is_writeback_armed: false,
             is_writeback_due: false,
             is_closing: false,
+            has_layer: config.layer_index().is_some(),
         }
+    }
+
+    fn persistent_count(&self) -> usize {
+        self.list.len() - usize::from(self.has_layer)
     }
 
     fn has_room(&self) -> bool {
@@ -125,7 +139,7 @@ impl Disks {
 
     /// Returns the number of dirty pages on one volume at which its writers wait.
     pub(super) fn max_dirty_pages(&self) -> u64 {
-        self.cache.max_dirty_pages().div_ceil(self.list.len() as u64)
+        self.cache.max_dirty_pages().div_ceil(self.persistent_count().max(1) as u64)
     }
 
     pub(crate) fn state_hash(&self) -> u64 {
@@ -236,7 +250,12 @@ impl FileSystem {
         if self.disks.list[index].reports < MAX_REPORTS {
             self.disks.list[index].reports += 1;
             let mount_path = String::from_utf8_lossy(&context.config.volumes[index].mount_path).into_owned();
-            context.write_notice(None, &format!("the volume at {mount_path} {message}"));
+            let name = if self.vfs.is_layer(index) {
+                "the writable layer".into()
+            } else {
+                format!("the volume at {mount_path}")
+            };
+            context.write_notice(None, &format!("{name} {message}"));
         }
     }
 
@@ -313,7 +332,7 @@ impl FileSystem {
             self.disks.cache.awaited_read.take_if(|id| *id == read.id);
             context.wake_all(WaitKey::DiskRead(read.id));
             context.wake_all(WaitKey::PageCache);
-            if let Some(index) = volume_of(read.ino)
+            if let Some(index) = self.vfs.disk_of_stored(read.ino)
                 && status != DiskStatus::Ok
                 && read.extent.pages == 1
             {
@@ -350,7 +369,7 @@ impl FileSystem {
         while self.disks.has_room()
             && let Some(read) = self.disks.cache.reads.pop_front()
         {
-            if let Some(index) = volume_of(read.ino) {
+            if let Some(index) = self.vfs.disk_of_stored(read.ino) {
                 self.issue(context, index, read.extent.read(), Purpose::Miss(read));
             }
         }
@@ -436,7 +455,7 @@ impl FileSystem {
                 }
                 WriterState::Idle => {
                     disk.is_mounted = true;
-                    if self.disks.is_closing {
+                    if self.disks.is_closing && !self.vfs.is_layer(index) {
                         writer.close();
                     }
                     break;
@@ -482,7 +501,7 @@ impl FileSystem {
     /// Flushes all volumes for shutdown. Returns whether that has finished.
     pub(crate) fn close_disks(&mut self, context: &mut Context, backend: &mut dyn Backend) -> bool {
         if !core::mem::replace(&mut self.disks.is_closing, true) {
-            for index in 0..self.disks.list.len() {
+            for index in 0..self.disks.persistent_count() {
                 _ = self.request_commit(index);
             }
         }
@@ -492,7 +511,7 @@ impl FileSystem {
 
     /// Reports the volumes whose last commit failed.
     pub(crate) fn report_lost_changes(&mut self, context: &mut Context) {
-        for index in 0..self.disks.list.len() {
+        for index in 0..self.disks.persistent_count() {
             let disk = &self.disks.list[index];
             if let Some(Err(errno)) = disk.commit_result(disk.finished_commit) {
                 let cause = if errno == Errno::ENOSPC { "it is full" } else { "disk I/O error" };
@@ -532,8 +551,13 @@ impl FileSystem {
     }
 
     #[inline]
+    pub(crate) fn has_disks(&self) -> bool {
+        !self.disks.list.is_empty()
+    }
+
+    /// Returns the number of volumes without the writable layer.
     pub(crate) fn volume_count(&self) -> usize {
-        self.disks.list.len()
+        self.disks.persistent_count()
     }
 
     pub(crate) fn block_statistics(&self) -> &BlockStatistics {
@@ -542,18 +566,18 @@ impl FileSystem {
 
     /// Returns the task that has had to wait in the middle of a write to a file on a volume.
     pub(crate) fn unfinished_writer(&self, ino: Ino) -> Option<TaskId> {
-        self.vfs.volumes[volume_of(ino)?].writers.get(&ino).copied()
+        self.vfs.volumes[self.vfs.disk_of_stored(ino)?].writers.get(&ino).copied()
     }
 
     /// Notes that `task` must wait in the middle of a write to a file on a volume.
     pub(crate) fn suspend_write(&mut self, ino: Ino, task: TaskId) {
-        let volume = volume_of(ino).expect("only a write to a volume waits");
+        let volume = self.vfs.disk_of(ino).expect("only a write to a volume waits");
         self.vfs.volumes[volume].writers.insert(ino, task);
     }
 
     /// Notes that a write to a file on a volume has ended, and wakes the writers that have waited for that.
     pub(crate) fn finish_write(&mut self, context: &mut Context, ino: Ino) {
-        let Some(volume) = volume_of(ino) else { return };
+        let Some(volume) = self.vfs.disk_of(ino) else { return };
         if self.vfs.volumes[volume].writers.remove(&ino).is_some() {
             context.wake_all(WaitKey::PageCache);
         }
@@ -561,7 +585,9 @@ impl FileSystem {
 
     /// Makes sure that a file's volume is committed within the write-back delay.
     pub(crate) fn schedule_writeback(&mut self, context: &mut Context, ino: Ino) {
-        self.vfs.mark_dirty(ino);
+        if let Some(index) = self.vfs.disk_of(ino) {
+            self.vfs.volumes[index].change(ino);
+        }
         self.arm_writeback_timer(context);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads, writes and resizes a regular file on a volume.
+//! Reads, writes and resizes a regular file on a volume, or on the writable layer.
 //!
 //! Invariants: a page that is [`Block::DIRTY`] is in memory, and its old block has been released. The bytes of the last
 //! page beyond the end of the file are zero.
@@ -6,7 +6,6 @@
 use super::cache::{PageCache, SlotState};
 use super::mapped::Resident;
 use super::paging::Paging;
-use super::volume_of;
 use super::writeback::VolumeState;
 use crate::abi::Errno;
 use crate::backend::{Backend, PAGE_CACHE, SharedMemoryId};
@@ -105,7 +104,8 @@ impl Vfs {
 impl FileSystem {
     /// Returns `None` unless `ino` is a regular file on a volume.
     pub(crate) fn volume_file<'a>(&'a mut self, ino: Ino, backend: &'a mut dyn Backend) -> Option<VolumeFile<'a>> {
-        let volume = self.vfs.volumes.get_mut(volume_of(ino)?)?;
+        let index = self.vfs.disk_of_stored(ino)?;
+        let volume = self.vfs.volumes.get_mut(index)?;
         let InodeData::File(FileContents::OnVolume { size, data }) = &mut self.vfs.inodes.get_mut(&ino)?.data else {
             return None;
         };
@@ -211,6 +211,7 @@ impl VolumeFile<'_> {
     }
 
     pub(super) fn mark_dirty(&mut self, pages: Range<u64>) {
+        self.forget_segments();
         let count = pages.end - pages.start;
         self.volume.release(self.data.blocks(), pages.clone());
         self.data.blocks_mut().set(pages.start, core::iter::repeat_n(Block::DIRTY, count as usize));
@@ -220,6 +221,7 @@ impl VolumeFile<'_> {
     }
 
     fn remove_pages(&mut self, pages: Range<u64>) {
+        self.forget_segments();
         self.volume.release(self.data.blocks(), pages.clone());
         self.data.blocks_mut().remove(pages.clone());
         if let Some(resident) = self.data.resident_mut() {
@@ -297,6 +299,9 @@ impl VolumeFile<'_> {
     pub(crate) fn delete(&mut self) {
         self.remove_pages(0..u64::MAX);
         self.drop_object();
+        // The next commit frees its blocks.
+        self.volume.change(self.ino);
+        self.volume.writers.remove(&self.ino);
     }
 
     /// `POSIX_FADV_WILLNEED`. As on Linux, one call reads at most as much as a readahead.

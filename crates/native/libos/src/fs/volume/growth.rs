@@ -55,7 +55,7 @@ impl VolumeState {
 impl Vfs {
     /// Like [`Vfs::free_pages`], including the pages by which a volume could grow.
     pub(crate) fn obtainable_pages(&self, ino: Ino) -> u64 {
-        match volume_of(ino).and_then(|index| self.volumes.get(index)) {
+        match self.disk_of(ino).or_else(|| self.layer_of(ino)).and_then(|index| self.volumes.get(index)) {
             Some(volume) => (volume.max_geometry().capacity / PAGE).saturating_sub(volume.pages),
             None => self.free_pages(ino),
         }
@@ -103,7 +103,11 @@ impl FileSystem {
 
     /// Makes the caller wait while a file's volume is nearly full and can grow.
     pub(crate) fn wait_for_growth(&self, ino: Ino) -> Result<(), Errno> {
-        let Some(index) = volume_of(ino) else { return Ok(()) };
+        volume_of(ino).map_or(Ok(()), |index| self.wait_for_disk_growth(index))
+    }
+
+    /// Like [`Self::wait_for_growth`], for a volume or the writable layer by its index.
+    pub(crate) fn wait_for_disk_growth(&self, index: usize) -> Result<(), Errno> {
         let volume = &self.vfs.volumes[index];
         let must_wait = volume.usable_headroom() > 0
             && volume.has_less_than(MIN_FREE_BYTES, MIN_FREE_METADATA_BYTES)

@@ -1,12 +1,12 @@
 //! Files on volumes that are mapped or executed. Such a file is *resident*: it has a backend object, in which some of its
-//! chunks are (`paging`). A program or a library is *pinned*, and has all its data there, because it is copied in one step.
+//! chunks are (`paging`). A program is *pinned*, and has all its data there, because it is copied in one step. So is a
+//! library, but a large one only while its code is copied. The backend shares such copies until the file changes.
 //!
 //! A commit finds the stores through shared mappings by comparing hashes. The backend narrows down which pages to hash.
 //! Its answer may differ between replicas, but the pages whose hashes differ are the same.
 
 use super::file::{StoredData, VolumeFile, ZERO_PAGE};
 use super::paging::{CHUNK_BYTES, CHUNK_PAGES, chunk_pages};
-use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 use crate::context::Context;
@@ -19,6 +19,9 @@ use alloc::vec;
 use alloc::vec::Vec;
 use pollux_volume::{Block, BlockMap, PageMap, checksum};
 use serde::{Deserialize, Serialize};
+
+/// A smaller library stays pinned.
+const MIN_UNPINNED_BYTES: u64 = 2 << 20;
 
 /// Which data of a resident file is in its object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -44,6 +47,12 @@ pub(crate) struct Resident {
     pub(super) is_writable: bool,
     /// A syscall has asked for the file since the last write-back, and has not mapped it yet.
     is_awaited: bool,
+    /// The file is pinned only for a copy.
+    #[serde(default)]
+    may_unpin: bool,
+    /// The backend may have segments of the file.
+    #[serde(default)]
+    has_segments: bool,
 }
 
 impl Resident {
@@ -57,7 +66,52 @@ impl VolumeFile<'_> {
         self.data.resident().is_some_and(|resident| resident.residence != Residence::Paged)
     }
 
-    /// Moves the remaining data into the object, for good.
+    /// Gives the file an object, which has its first `chunk_count` chunks.
+    fn make_resident(&mut self, object: SharedMemoryId, chunk_count: u64) -> Result<(), Errno> {
+        let rest = chunk_count * CHUNK_BYTES..u64::MAX;
+        self.backend.page_out(object, core::slice::from_ref(&rest)).map_err(|_| Errno::ENOMEM)?;
+        *self.data = StoredData::Resident(Box::new(Resident {
+            blocks: core::mem::take(self.data.blocks_mut()),
+            object,
+            residence: Residence::Paged,
+            chunks: (0..chunk_count).collect(),
+            hashes: PageMap::default(),
+            is_writable: false,
+            is_awaited: true,
+            may_unpin: true,
+            has_segments: false,
+        }));
+        for index in 0..chunk_count {
+            self.paging.add_chunk(self.ino, index);
+        }
+        self.volume.resident.insert(self.ino);
+        self.paging.files.insert(self.ino);
+        Ok(())
+    }
+
+    /// Gives a file without blocks the data in `object`, which is mapped. `is_writable` tells that a mapping can change it.
+    pub(super) fn adopt_object(&mut self, object: SharedMemoryId, is_writable: bool) -> Result<(), Errno> {
+        self.make_resident(object, self.size.div_ceil(CHUNK_BYTES))?;
+        if *self.size > 0 {
+            self.mark_dirty(0..self.size.div_ceil(PAGE));
+        }
+        if is_writable {
+            self.track_writes();
+        }
+        Ok(())
+    }
+
+    /// Records that a mapping can change the resident file.
+    fn track_writes(&mut self) {
+        self.forget_segments();
+        let Some(resident) = self.data.resident_mut() else { return };
+        self.volume.writably_mapped.insert(self.ino);
+        if !core::mem::replace(&mut resident.is_writable, true) {
+            self.backend.track_writes(resident.object);
+        }
+    }
+
+    /// Moves the remaining data into the object.
     fn pin(&mut self) -> Result<(), Errno> {
         let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.is_awaited = true;
@@ -82,6 +136,46 @@ impl VolumeFile<'_> {
         self.backend.page_in(resident.object, 0..u64::MAX);
         self.paging.files.remove(&self.ino);
         Ok(())
+    }
+
+    /// Undoes [`Self::pin`], and pages out what the disk has.
+    fn unpin(&mut self) {
+        let Some(resident) = self.data.resident_mut() else { return };
+        assert_eq!(resident.residence, Residence::Pinned, "the file was pinned for a copy");
+        resident.residence = Residence::Paged;
+        self.paging.pinned_bytes -= *self.size;
+        self.paging.files.insert(self.ino);
+        let mut paged_out = Vec::new();
+        let mut start = 0;
+        for index in self.volume.unwritten_chunks(self.ino) {
+            if index * CHUNK_BYTES < *self.size {
+                resident.chunks.insert(index);
+                self.paging.add_chunk(self.ino, index);
+                paged_out.push(start..index * CHUNK_BYTES);
+                start = (index + 1) * CHUNK_BYTES;
+            }
+        }
+        paged_out.push(start..u64::MAX);
+        paged_out.retain(|range| !range.is_empty());
+        for range in &paged_out {
+            resident.hashes.remove(range.start / PAGE..range.end / PAGE);
+        }
+        // A failure leaves the chunks allocated, and they are overwritten when they are paged in.
+        let _ = self.backend.page_out(resident.object, &paged_out);
+    }
+
+    /// Returns whether the backend may share copies of the file's data, until [`Self::forget_segments`].
+    pub(crate) fn allow_segments(&mut self) -> bool {
+        let Some(resident) = self.data.resident_mut() else { return false };
+        resident.has_segments |= !resident.is_writable;
+        !resident.is_writable
+    }
+
+    /// Makes later mappings copy the file again. Call it when the file changes.
+    pub(super) fn forget_segments(&mut self) {
+        if self.data.resident_mut().is_some_and(|resident| core::mem::take(&mut resident.has_segments)) {
+            self.backend.forget_segments(self.ino);
+        }
     }
 
     /// Records the stored content of the pages from `page` on.
@@ -118,6 +212,7 @@ impl VolumeFile<'_> {
     }
 
     pub(super) fn drop_object(&mut self) {
+        self.forget_segments();
         if self.is_pinned() {
             self.paging.pinned_bytes -= *self.size;
         }
@@ -146,27 +241,41 @@ impl FileSystem {
             return Ok(Some(resident.object));
         }
         let object = self.object_usage.allocate_id(&self.objects);
-        let file = self.volume_file(ino, backend).ok_or(Errno::ENOENT)?;
+        let mut file = self.volume_file(ino, backend).ok_or(Errno::ENOENT)?;
         let len = page_align_up(*file.size);
         file.backend.resize_object(object, len).map_err(|_| Errno::ENOMEM)?;
-        file.backend.page_out(object, core::slice::from_ref(&(0..u64::MAX))).map_err(|_| Errno::ENOMEM)?;
         file.objects.insert(object, SharedObject { is_file: true, len });
-        *file.data = StoredData::Resident(Box::new(Resident {
-            blocks: core::mem::take(file.data.blocks_mut()),
-            object,
-            residence: Residence::Paged,
-            chunks: BTreeSet::new(),
-            hashes: PageMap::default(),
-            is_writable: false,
-            is_awaited: true,
-        }));
-        file.volume.resident.insert(ino);
-        file.paging.files.insert(ino);
+        file.make_resident(object, 0)?;
         Ok(Some(object))
     }
 
     /// Pins a file if it is on a volume. Fails with `ENOMEM` if the pinned files would exceed the machine's memory size.
     pub(crate) fn pin_file(&mut self, context: &mut Context, ino: Ino, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let result = self.pin_for_copy(context, ino, backend);
+        if let Some(file) = self.volume_file(ino, backend)
+            && let Some(resident) = file.data.resident_mut()
+        {
+            resident.may_unpin = false;
+        }
+        result
+    }
+
+    /// Unpins a large file after [`Self::pin_for_copy`], unless it must stay pinned.
+    pub(crate) fn unpin_after_copy(&mut self, ino: Ino, backend: &mut dyn Backend) {
+        let Some(mut file) = self.volume_file(ino, backend) else { return };
+        let may_unpin = file.data.resident().is_some_and(|resident| resident.may_unpin && !resident.is_writable);
+        if may_unpin && *file.size >= MIN_UNPINNED_BYTES {
+            file.unpin();
+        }
+    }
+
+    /// Like [`Self::pin_file`], until [`Self::unpin_after_copy`].
+    pub(crate) fn pin_for_copy(
+        &mut self,
+        context: &mut Context,
+        ino: Ino,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
         let Some(file) = self.volume_file(ino, backend) else { return Ok(()) };
         if !file.is_pinned() {
             let pages = file.data.blocks().len();
@@ -209,7 +318,7 @@ impl FileSystem {
             self.request_commit(index);
             return Err(Errno::WAIT_FOR_DISK);
         }
-        if let Some(index) = volume_of(ino) {
+        if let Some(index) = self.vfs.disk_of(ino) {
             self.report_volume_error(
                 context,
                 index,
@@ -230,7 +339,7 @@ impl FileSystem {
             if is_mapped || resident.is_awaited {
                 resident.is_awaited &= !is_periodic;
             } else if file.volume.has_unwritten_data(ino) {
-                unwritten = volume_of(ino);
+                unwritten = self.vfs.disk_of(ino);
             } else {
                 file.drop_object();
             }
@@ -240,14 +349,11 @@ impl FileSystem {
 
     /// Records a new mapping or protection, which may be of a file on a volume.
     pub(crate) fn track_mapping(&mut self, vma: &Vma, backend: &mut dyn Backend) {
-        let Some(file) = vma.file.and_then(|(ino, _)| self.volume_file(ino, backend)) else { return };
+        let Some(mut file) = vma.file.and_then(|(ino, _)| self.volume_file(ino, backend)) else { return };
         let Some(resident) = file.data.resident_mut() else { return };
         resident.is_awaited = false;
         if vma.written_file().is_some() {
-            file.volume.writably_mapped.insert(file.ino);
-            if !core::mem::replace(&mut resident.is_writable, true) {
-                file.backend.track_writes(resident.object);
-            }
+            file.track_writes();
         }
     }
 

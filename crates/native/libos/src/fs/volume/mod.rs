@@ -13,6 +13,7 @@ pub(crate) mod disk;
 pub(crate) mod file;
 pub(crate) mod growth;
 mod host_files;
+pub(crate) mod layer;
 mod mapped;
 mod mount;
 pub(crate) mod paging;

@@ -8,7 +8,6 @@
 
 use super::file::VolumeFile;
 use super::mapped::Residence;
-use super::volume_of;
 use crate::abi::Errno;
 use crate::backend::{Access, Backend, TaskId};
 use crate::fs::FileSystem;
@@ -91,6 +90,10 @@ impl Paging {
         }
     }
 
+    pub(super) fn add_chunk(&mut self, ino: Ino, index: u64) {
+        self.push_newest(Chunk { ino, index });
+    }
+
     fn push_newest(&mut self, chunk: Chunk) {
         self.last_sequence += 1;
         self.chunks.insert(self.last_sequence, chunk);
@@ -135,7 +138,7 @@ impl VolumeFile<'_> {
         let resident = self.data.resident_mut().ok_or(Errno::EINVAL)?;
         resident.chunks.insert(index);
         if resident.residence == Residence::Paged {
-            self.paging.push_newest(Chunk { ino: self.ino, index });
+            self.paging.add_chunk(self.ino, index);
             self.volume.paged_in_bytes += if resident.is_writable { CHUNK_BYTES } else { 0 };
         }
         Ok(())
@@ -197,7 +200,7 @@ impl FileSystem {
 
     /// Fails with `WAIT_FOR_DISK` until the chunk is in the object, and with `EIO` if it cannot be read.
     fn page_in(&mut self, ino: Ino, index: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
-        let Some(volume) = volume_of(ino) else { return Ok(()) };
+        let Some(volume) = self.vfs.disk_of(ino) else { return Ok(()) };
         if self.is_paged_in(ino, index) {
             return Ok(());
         }
@@ -239,7 +242,7 @@ impl FileSystem {
                 continue;
             }
             self.disks.paging.push_newest(chunk);
-            if let Some(volume) = volume_of(ino)
+            if let Some(volume) = self.vfs.disk_of(ino)
                 && self.vfs.volumes[volume].dirty_pages > 0
                 && self.disks.list[volume].error().is_none()
             {
@@ -285,7 +288,7 @@ impl FileSystem {
         backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
         // Changes that the volume cannot take would fill the memory.
-        let error = volume_of(ino).and_then(|volume| self.disks.list[volume].error());
+        let error = self.vfs.disk_of(ino).and_then(|volume| self.disks.list[volume].error());
         if let Some(errno) = error
             && access == Access::Store
             && self.disks.paging.is_over_limit()

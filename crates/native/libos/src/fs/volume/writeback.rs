@@ -4,7 +4,9 @@
 //! harmless.
 
 use super::cache::SlotState;
+use super::paging::CHUNK_PAGES;
 use super::{id_of, ino_of, volume_of};
+use crate::VolumeConfig;
 use crate::backend::{Backend, TaskId};
 use crate::fs::FileSystem;
 use crate::fs::contents::FileContents;
@@ -86,6 +88,12 @@ pub(crate) struct VolumeState {
 }
 
 impl VolumeState {
+    pub(crate) fn new(config: &VolumeConfig) -> Self {
+        // A persistent volume has its geometry on the disk.
+        let geometry = if config.is_layer { super::layer::initial_geometry() } else { Geometry::default() };
+        Self { geometry, ..Self::default() }
+    }
+
     pub(super) fn may_be_dirty(&self) -> bool {
         !self.changes.is_empty() || !self.writably_mapped.is_empty()
     }
@@ -105,6 +113,13 @@ impl VolumeState {
             change.pages.range(..pages.end).next_back().is_some_and(|(_, &end)| end > pages.start)
         };
         [&self.changes, &self.committing].iter().any(|set| set.get(&ino).is_some_and(overlaps))
+    }
+
+    /// Returns the indices of a file's chunks that have such a change.
+    pub(super) fn unwritten_chunks(&self, ino: Ino) -> BTreeSet<u64> {
+        let changes = [&self.changes, &self.committing].into_iter().filter_map(|set| set.get(&ino));
+        let ranges = changes.flat_map(FileChange::page_ranges);
+        ranges.flat_map(|pages| pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES)).collect()
     }
 
     pub(super) fn free_pages(&self) -> u64 {
@@ -189,14 +204,13 @@ impl Vfs {
     pub(crate) fn mark_deleted(&mut self, ino: Ino, data: &InodeData) {
         let Some(volume) = self.volume_mut(ino) else { return };
         volume.change(ino);
-        volume.writers.remove(&ino);
         volume.pages -= 1;
         volume.metadata_bytes = volume.metadata_bytes.saturating_sub(data.metadata_bytes());
     }
 
     /// Returns how many more pages a file may allocate.
     pub(crate) fn free_pages(&self, ino: Ino) -> u64 {
-        if let Some(volume) = volume_of(ino).and_then(|volume| self.volumes.get(volume)) {
+        if let Some(volume) = self.disk_of(ino).and_then(|volume| self.volumes.get(volume)) {
             return volume.free_pages();
         }
         let tmpfs = self.inodes.get(&ino).and_then(|inode| self.mounts.tmpfs.get(&inode.minor));
@@ -294,8 +308,10 @@ impl FileSystem {
             }
         }
         let mut transaction = Transaction::default();
-        for (&ino, change) in changes.iter() {
-            self.vfs.encode_change(&mut transaction, index, ino, change);
+        if !self.vfs.is_layer(index) {
+            for (&ino, change) in changes.iter() {
+                self.vfs.encode_change(&mut transaction, index, ino, change);
+            }
         }
         let volume = &mut self.vfs.volumes[index];
         volume.committing = changes;

@@ -47,7 +47,7 @@ impl SyscallContext<'_> {
         if access & X_OK != 0 && stat.mode & S_IFMT == S_IFREG && !self.os.fs.allows_exec(node) {
             return Err(Errno::EACCES.into());
         }
-        Permissions::from(stat).check(&who, access)?;
+        self.os.fs.check_access(Permissions::from(stat), self.os.fs.ino_of(node), &who, access)?;
         if access & W_OK != 0 && matches!(stat.mode & S_IFMT, S_IFREG | S_IFDIR | S_IFLNK) {
             self.os.fs.check_writable(node)?;
         }

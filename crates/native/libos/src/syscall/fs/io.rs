@@ -11,7 +11,6 @@ use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, O_NONBLOCK, is_readable, is_writable};
 use crate::fs::orbit_port;
 use crate::fs::vfs::Device;
-use crate::fs::volume::volume_of;
 use crate::ids::{FileId, Ino};
 use crate::net::socket::SOCK_STREAM;
 use crate::syscall::context::{MAX_RW_COUNT, PATH_MAX, Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -245,7 +244,9 @@ impl SyscallContext<'_> {
         let may_allocate = match (&transfer.kind, direction) {
             (FileKind::File(_) | FileKind::Device(_), Direction::Read) => true,
             // A write to a volume waits for the disk instead.
-            (&FileKind::File(ino), Direction::Write) => volume_of(ino).is_none(),
+            (&FileKind::File(ino), Direction::Write) => {
+                self.os.fs.vfs().disk_of(ino).is_none() || self.task().progress.sliced_bytes > 0
+            }
             _ => false,
         };
         match may_allocate && total_len(&iovecs) > SLICE_BYTES {
@@ -337,7 +338,7 @@ impl SyscallContext<'_> {
             return Ok(bytes.len() as u64);
         }
         if let FileKind::File(ino) = source.kind
-            && volume_of(ino).is_some()
+            && self.os.fs.vfs().disk_of(ino).is_some()
         {
             return self.read_from_volume(source, ino, &iovecs);
         }
@@ -447,8 +448,16 @@ impl SyscallContext<'_> {
             Err(_) => return Err(self.fail_write_from_bad_buffer(target, len).into()),
         };
         let len = total_len(&iovecs);
+        if let FileKind::File(ino) = target.kind {
+            match self.move_to_layer(ino, target.offset.saturating_add(len)) {
+                Err(Errno::WAIT_FOR_DISK) if target.avoids_disk => return Err(Errno::EAGAIN.into()),
+                result => result?,
+            }
+        }
         match target.kind {
-            FileKind::File(ino) if volume_of(ino).is_some() => self.write_to_volume(target, ino, &iovecs),
+            FileKind::File(ino) if self.os.fs.vfs().disk_of(ino).is_some() => {
+                self.write_to_volume(target, ino, &iovecs)
+            }
             FileKind::File(ino) => self.write_regular(target, ino, len, |context, done, max| {
                 context.gather(&slice_iovecs(&iovecs, done, max))
             }),
@@ -517,6 +526,7 @@ impl SyscallContext<'_> {
         len: u64,
         mut chunk: impl FnMut(&mut Self, u64, u64) -> Result<Vec<u8>, Errno>,
     ) -> SyscallResult {
+        self.move_to_layer(ino, target.offset.saturating_add(len))?;
         self.wait_to_write(ino)?;
         if target.flags & O_APPEND != 0 {
             target.offset = self.os.fs.contents(ino)?.size();

@@ -41,6 +41,7 @@ impl SyscallContext<'_> {
     pub(super) fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
         if size > self.os.fs.contents(ino)?.size() {
             self.check_file_size_limit(size - 1)?;
+            self.move_to_layer(ino, size)?;
         }
         // A cut within a page makes it dirty.
         if !size.is_multiple_of(PAGE) {
@@ -75,6 +76,7 @@ impl SyscallContext<'_> {
         {
             return Err(Errno::EPERM.into());
         }
+        self.move_to_layer(ino, end)?;
         self.wait_to_write(ino)?;
         let pages = offset as u64 / PAGE..end.div_ceil(PAGE);
         let allocated = self.os.fs.contents(ino)?.data_pages(pages.start * PAGE..end);

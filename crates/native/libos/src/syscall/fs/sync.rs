@@ -1,6 +1,6 @@
 //! Waiting for volumes: `fsync` and `sync`.
 //!
-//! Files outside volumes exist only in replicated memory, so there is nothing to wait for.
+//! Files outside volumes end with the machine, so there is nothing to wait for.
 //!
 //! Source: fsync(2), sync(2), sync_file_range(2).
 

@@ -4,7 +4,6 @@
 use super::io::{COPY_BUFFER_BYTES, IoVecs, Transfer, slice_iovecs, total_len};
 use crate::abi::Errno;
 use crate::fs::volume::file::Run;
-use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use alloc::vec;
@@ -85,17 +84,22 @@ impl SyscallContext<'_> {
         self.end_transfer(done, exit)
     }
 
+    /// Moves a file to the writable layer if it should not be in memory once it has data up to `end`.
+    pub(crate) fn move_to_layer(&mut self, ino: Ino, end: u64) -> Result<(), Errno> {
+        self.os.fs.move_to_layer(&self.os.context, ino, end, self.backend)
+    }
+
     /// Waits while a file's volume has too many dirty pages, or another thread is in the middle of a write to the file.
     /// Writes, above all with `O_APPEND`, must not interleave.
     pub(super) fn wait_to_write(&mut self, ino: Ino) -> Result<(), Errno> {
-        let Some(index) = volume_of(ino) else { return Ok(()) };
+        let Some(index) = self.os.fs.vfs().disk_of(ino) else { return Ok(()) };
         let other = self.os.fs.unfinished_writer(ino).filter(|&writer| writer != self.tid);
         if other.and_then(|writer| self.os.tasks.task(writer)).is_some_and(|task| task.progress.file_bytes > 0) {
             // The write-back that this causes ends the wait even if the other thread is killed.
             self.os.fs.schedule_writeback(&mut self.os.context, ino);
             return Err(Errno::WAIT_FOR_DISK);
         }
-        self.os.fs.wait_for_growth(ino)?;
+        self.os.fs.wait_for_disk_growth(index)?;
         self.os.fs.throttle_writes(index)
     }
 }

@@ -1,13 +1,12 @@
 //! Syscall handlers for [`crate::fs::contents`].
 
 use crate::abi::Errno;
-use crate::backend::{Backend, SharedMemoryId};
+use crate::backend::{Backend, FileSegment, SharedMemoryId, copy_segment};
 use crate::ids::Ino;
 use crate::mm::ranges::Split;
 use crate::syscall::context::SyscallContext;
 use crate::task::signal::SIGXFSZ;
 use crate::vma::{Backing, page_align_up};
-use alloc::vec;
 use core::ops::Range;
 use linux_raw_sys::general::RLIMIT_FSIZE;
 
@@ -64,8 +63,7 @@ impl SyscallContext<'_> {
     }
 
     fn copy_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
-        const CHUNK_BYTES: usize = 64 << 10;
-        let is_elf = self.is_elf_file(ino)?;
+        let is_elf = self.os.fs.vfs().disk_of(ino).is_none() && self.is_elf_file(ino)?;
         let image = self.os.fs.vfs().image.clone();
         if let Ok(contents) = self.os.fs.memory_file(ino)
             && is_elf
@@ -79,17 +77,18 @@ impl SyscallContext<'_> {
                 .load_from_image(self.space, start, at as u64, bytes.ok_or(Errno::EIO)?)
                 .map_err(|_| Errno::ENOMEM);
         }
-        let mut buffer = vec![0; CHUNK_BYTES.min(len as usize)];
-        let mut done = 0;
-        while done < len {
-            let chunk = buffer.len().min((len - done) as usize);
-            let read = self.os.fs.read_file(ino, offset + done, &mut buffer[..chunk], self.backend)?;
-            if read == 0 {
-                break;
-            }
-            self.backend.write(self.space, start + done, &buffer[..read]).map_err(|_| Errno::ENOMEM)?;
-            done += read as u64;
-        }
+        let segment = FileSegment { file: ino, offset, len };
+        let may_share = self.os.fs.volume_file(ino, self.backend).is_some_and(|mut file| file.allow_segments());
+        // A file on a disk is pinned, unless the backend has the segment.
+        let read_file = &mut |backend: &mut dyn Backend, offset, to: &mut [u8]| {
+            self.os.fs.read_file(ino, offset, to, backend).unwrap_or(0)
+        };
+        let result = if may_share {
+            self.backend.load_segment(self.space, start, segment, read_file)
+        } else {
+            copy_segment(self.backend, self.space, start, segment, read_file)
+        };
+        result.map_err(|_| Errno::ENOMEM)?;
         Ok(())
     }
 }

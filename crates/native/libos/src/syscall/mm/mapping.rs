@@ -3,7 +3,7 @@
 //! Source: mmap(2), mremap(2), mprotect(2), remap_file_pages(2), brk(2), msync(2).
 
 use crate::abi::{Errno, abi_flags};
-use crate::backend::{MapChange, Protection};
+use crate::backend::{FileSegment, MapChange, Protection};
 use crate::fs::contents::SEAL_WRITES;
 use crate::fs::file::{is_readable, is_writable};
 use crate::fs::volume::volume_of;
@@ -151,12 +151,16 @@ impl SyscallContext<'_> {
         }
         let counted = Vma { protection: if is_shared { Protection::default() } else { vma.protection }, ..vma };
         self.check_growth(&counted, len, start..start + len)?;
-        let mut is_elf = false;
+        let mut is_in_image = false;
         if let Some((ino, _)) = vma.file {
-            is_elf = !is_shared && self.is_elf_file(ino)?;
-            if is_elf || vma.protection.execute {
+            let is_elf = !is_shared && self.is_elf_file(ino)?;
+            if is_shared && !vma.deny_write {
+                self.os.fs.move_before_mapping(&self.os.context, ino, offset + len, self.backend)?;
+            }
+            if is_shared && vma.protection.execute {
                 self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
             }
+            is_in_image = is_elf && self.os.fs.vfs().disk_of(ino).is_none();
             if is_elf && offset == 0 && addr == 0 && !flags.contains(MapFlags::MAP_32BIT) {
                 start = self.library_address(ino, len)?;
             }
@@ -164,7 +168,7 @@ impl SyscallContext<'_> {
         vma.backing = match (is_shared, vma.file) {
             (true, Some((ino, _))) => Backing::Shared(self.file_object(ino)?, offset),
             (true, None) => Backing::Shared(self.os.fs.create_object(len, self.backend)?, 0),
-            (false, Some((ino, _))) if !vma.protection.execute && !is_elf => {
+            (false, Some((ino, _))) if !vma.protection.execute && !is_in_image => {
                 self.file_object(ino).map_or(Backing::Private, |object| Backing::CopyOnWrite(object, offset))
             }
             (false, _) => Backing::Private,
@@ -225,8 +229,19 @@ impl SyscallContext<'_> {
         let len = range.end - range.start;
         let available = page_align_up(self.os.fs.vfs().stat(ino)?.size.saturating_sub(offset)).min(len);
         if available > 0 {
-            self.install_vma(range.start, available, Vma { backing: Backing::Private, ..vma })?;
-            self.load_file(ino, offset, range.start, available)?;
+            let segment = FileSegment { file: ino, offset, len: available };
+            let needs_data =
+                !(vma.protection.execute && !vma.protection.write && self.backend.has_code(segment, range.start));
+            if needs_data {
+                self.os.fs.pin_for_copy(&mut self.os.context, ino, self.backend)?;
+            }
+            let result = self
+                .install_vma(range.start, available, Vma { backing: Backing::Private, ..vma })
+                .and_then(|()| self.load_file(ino, offset, range.start, available));
+            if needs_data {
+                self.os.fs.unpin_after_copy(ino, self.backend);
+            }
+            result?;
         }
         if available < len {
             let rest = Vma { backing: Backing::BeyondEof, ..vma.skip_bytes(available) };
@@ -396,6 +411,10 @@ impl SyscallContext<'_> {
             return Err(Errno::EFAULT.into());
         }
         let fits = space.is_user_range(addr, new_len) && space.is_free(old.end..addr + new_len);
+        // The copy for a new part cannot wait for the disk.
+        if let (Backing::Private | Backing::BeyondEof, Some((ino, _))) = (vma.backing, vma.file) {
+            self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
+        }
         self.check_growth(&vma, if keeps_source { new_len } else { new_len - moved_len }, 0..0)?;
         let to = match flags.contains(RemapFlags::MREMAP_FIXED) {
             true => self.clear_remap_target(target, new_len, old.clone())?,

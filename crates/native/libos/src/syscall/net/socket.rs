@@ -239,7 +239,8 @@ impl SyscallContext<'_> {
         if socket.local != Address::None {
             return Err(Errno::EINVAL);
         }
-        let mode = S_IFSOCK | self.os.fs.socket_mode(id);
+        // Unlike for other files, the umask also applies under a default ACL.
+        let mode = S_IFSOCK | self.os.fs.socket_mode(id) & !self.process().umask;
         let ino =
             self.os.fs.create_file(&mut self.os.context, &self.os.tasks, self.pid, &lookup, mode, InodeData::Socket)?;
 

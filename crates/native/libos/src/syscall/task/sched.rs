@@ -1,7 +1,7 @@
 //! Scheduling syscalls: policies, nice values, CPU affinity and I/O priorities.
 //!
-//! Nice values and the policies without real-time guarantees are hints, which
-//! are stored and reported back. Real-time policies are refused.
+//! Nice values and `SCHED_IDLE` decide a thread's share of the CPU. `SCHED_BATCH` and I/O priorities are only reported
+//! back. Real-time policies are refused.
 //!
 //! Source: sched(7), sched_setattr(2), getpriority(2), ioprio_set(2).
 
@@ -74,6 +74,9 @@ impl SyscallContext<'_> {
             return Err(errno);
         }
         scheduling.nice = nice;
+        if nice != 0 {
+            self.os.tasks.enable_priorities();
+        }
         Ok(())
     }
 
@@ -91,6 +94,9 @@ impl SyscallContext<'_> {
             }
             (SCHED_NORMAL | SCHED_BATCH | SCHED_IDLE, 0) => {
                 self.task_to_schedule(id)?.scheduling.policy = policy;
+                if policy & !SCHED_RESET_ON_FORK == SCHED_IDLE {
+                    self.os.tasks.enable_priorities();
+                }
                 Ok(0)
             }
             _ => Err(Errno::EINVAL.into()),

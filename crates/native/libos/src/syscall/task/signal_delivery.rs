@@ -46,9 +46,11 @@ impl SyscallContext<'_> {
     /// Dequeues `signal`, and applies its action if that is to ignore it or to stop. Returns the signal otherwise.
     fn take_signal(&mut self, signal: u32) -> Option<SigInfo> {
         let info = self.os.dequeue_signal(self.tid, bit(signal), bit(signal))?;
-        let action = self.process().action(signal);
-        if action.handler != SIG_DFL || bit(signal) & STOP_SIGNALS == 0 {
-            return (!action.ignores(signal)).then_some(info);
+        if self.os.tasks.is_ignored(&self.os.context, self.pid, &info) {
+            return None;
+        }
+        if self.process().action(signal).handler != SIG_DFL || bit(signal) & STOP_SIGNALS == 0 {
+            return Some(info);
         }
         // No shell would continue an orphaned process group (POSIX.1, "Signal Actions").
         let group = self.process().group;
@@ -66,7 +68,10 @@ impl SyscallContext<'_> {
         let action = loop {
             let Some(signal) = self.next_signal() else { return false };
             let action = self.process().action(signal);
-            if !action.has_handler() && (action.ignores(signal) || bit(signal) & STOP_SIGNALS != 0) {
+            let own = self.task().pending_signals.first(signal).copied();
+            let info = own.or_else(|| self.process().pending.first(signal).copied());
+            let is_ignored = info.is_some_and(|info| self.os.tasks.is_ignored(&self.os.context, self.pid, &info));
+            if !action.has_handler() && (is_ignored || bit(signal) & STOP_SIGNALS != 0) {
                 self.take_signal(signal);
             } else if restart == Restart::Uninterruptible && signal != SIGKILL {
                 return false;
