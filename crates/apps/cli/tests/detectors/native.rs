@@ -94,13 +94,13 @@ fn hang_is_found_although_no_timer_advances_the_clock() {
 
 #[test]
 fn crash_that_ends_the_workload_is_reported() {
-    let (temp, flags) = prepare("exec /faults short 999");
+    let (temp, flags) = prepare(r#"trap "exec /faults crash" USR1; /faults short 999 & wait"#);
     let dir = temp.path();
     let [mut primary, _backup] = start_pair(temp.path(), &flags);
     let watchers = ["vm", "backup"].map(|instance| start_watcher(dir, instance, &["--interval", "1h"]));
-    pollux(dir, &["exec", "vm", "/bin/sh", "-c", "kill -SEGV 1"]);
+    pollux(dir, &["exec", "vm", "/bin/sh", "-c", "kill -USR1 1"]);
     for watcher in &watchers {
-        assert_eq!(wait_for_finding(watcher, ("program-fault", ""))["evidence"][0], "short[1]: unhandled signal 11");
+        assert_eq!(wait_for_finding(watcher, ("program-fault", ""))["evidence"][0], "crash[1]: unhandled signal 11");
     }
     primary.expect_exit(139);
 }
