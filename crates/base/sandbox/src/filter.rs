@@ -135,6 +135,14 @@ const BROKER: &[c::c_long] = &[
     #[cfg(target_arch = "x86_64")] c::SYS_chmod,
 ];
 
+/// The allocator reads its settings. The workers of a native machine are pinned to a CPU while it is busy, and then killed.
+#[rustfmt::skip]
+const OPTIONAL_FOR_OBSERVERS: &[c::c_long] = &[
+    c::SYS_statx, c::SYS_newfstatat, c::SYS_kill, c::SYS_prctl, c::SYS_sched_getattr, c::SYS_sched_setattr,
+    c::SYS_sched_setaffinity,
+    #[cfg(target_arch = "x86_64")] c::SYS_open,
+];
+
 /// The commands of `fcntl`. `F_SETOWN` and its kin would direct signals to any process.
 #[rustfmt::skip]
 const FCNTL_COMMANDS: &[c::c_int] = &[
@@ -283,8 +291,10 @@ impl Allowlist {
         let mut list = Self::default();
         list.allow_base()?;
         match job {
-            Job::Observer => {}
+            // A native machine that the observer has loaded asks on which CPU it runs.
+            Job::Observer => list.allow(&[c::SYS_getcpu]),
             Job::ObserverWithOutput => {
+                list.allow(&[c::SYS_getcpu]);
                 list.allow(&[c::SYS_openat, c::SYS_unlinkat, c::SYS_ftruncate, c::SYS_fsync, c::SYS_pwrite64]);
             }
             Job::ForkServer => {
@@ -321,14 +331,16 @@ impl Allowlist {
 }
 
 /// The syscalls that a library tries, and does without. They fail with `ENOSYS`, and are not logged.
-fn optional_syscalls(job: Job) -> &'static [c::c_long] {
+fn optional_syscalls(job: Job) -> Vec<c::c_long> {
     // A filter cannot read the flags of `clone3`. The C library then uses `clone`.
-    match job {
-        // The allocator reads its settings, and the workers of a recording are killed.
-        Job::Observer => &[c::SYS_clone3, c::SYS_statx, c::SYS_newfstatat, c::SYS_openat, c::SYS_kill],
-        Job::ObserverWithOutput => &[c::SYS_clone3, c::SYS_statx, c::SYS_newfstatat, c::SYS_kill],
-        _ => &[c::SYS_clone3],
+    let mut syscalls = vec![c::SYS_clone3];
+    if matches!(job, Job::Observer | Job::ObserverWithOutput) {
+        syscalls.extend(OPTIONAL_FOR_OBSERVERS);
     }
+    if job == Job::Observer {
+        syscalls.push(c::SYS_openat);
+    }
+    syscalls
 }
 
 /// Returns the instructions that precede those of `seccompiler`, which has one action for all refusals.
@@ -352,7 +364,7 @@ fn prefix(job: Job) -> Vec<sock_filter> {
         program.extend([skip_unless(c::BPF_JEQ, syscall as u32), allow.clone()]);
     }
     for syscall in optional_syscalls(job) {
-        program.extend([skip_unless(c::BPF_JEQ, *syscall as u32), unknown.clone()]);
+        program.extend([skip_unless(c::BPF_JEQ, syscall as u32), unknown.clone()]);
     }
     if job != Job::Broker {
         // The C library's `if_nametoindex` and its client of nscd try such a socket. Rust's have other flags.
