@@ -1,11 +1,14 @@
 //! Fuzzes what an observer does with the responses of a hostile library OS.
 //!
-//! The input is read as a list of views for the detectors, and as a program whose stack is unwound. Invariant: no panic.
+//! The input is read as a list of views for the detectors, as a program whose stack is unwound and whose symbols are
+//! searched, and as an expression of `observe read`. Invariant: no panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use pollux_observer::detect::Thresholds;
 use pollux_observer::detect::watch::Watch;
+use pollux_observer::dynamic_symbols;
+use pollux_observer::expression::Expression;
 use pollux_observer::unwind::MappedFiles;
 use pollux_view::{GuestView, Mapping, Query, ThreadState, decode};
 
@@ -18,6 +21,11 @@ fuzz_target!(|bytes: &[u8]| {
     for view in decode::<Vec<GuestView>>(bytes).unwrap_or_default() {
         watch.check_view(&view, view.system.up_ns);
         watch.check_view(&view, view.system.up_ns.saturating_add(view.icount));
+    }
+    let mut read = |address: u64, len: u32| Vec::from_iter(bytes.iter().skip(address as usize).take(len as usize).copied());
+    dynamic_symbols::find(&mut read, 0, "main");
+    if let Ok(expression) = String::from_utf8_lossy(bytes).parse::<Expression>() {
+        expression.value_type.decode(&expression.to_read(0).perform(read).bytes);
     }
     let mapping = Mapping { end: u64::MAX, ..Mapping::default() };
     let mut files = MappedFiles::new(vec![mapping], |_| Some(bytes.to_vec()));

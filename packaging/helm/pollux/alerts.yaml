@@ -122,6 +122,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "An observer has found a problem in {{ $labels.name }}; see `pollux status {{ $labels.name }}`"
+      - alert: PolluxNotObserved
+        expr: max by (job, name) (pollux_workload_observed) < max by (job, name) (pollux_workload_running)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The observer of {{ $labels.name }} does not work; see `pollux status {{ $labels.name }}`"
       - alert: PolluxNotScraped
         expr: absent(pollux_store_up)
         for: 1m

@@ -158,6 +158,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("observe cat-proc", "read the file", &["observe web cat-proc meminfo"]),
     ("observe check", "check the guest", &["observe web --backup check"]),
     ("observe symbols", "write the symbols", &["observe boot.rec symbols kernel.sym"]),
+    ("observe read", "read the values", &["observe db read redis-server server+52:i32 '[server+24]:str'"]),
     ("observe core", "write the core file", &["observe web core web.core"]),
     ("observe stack", "read the stacks", &["observe web stack 440"]),
     ("observe watch", "watch the guest", &["observe web --backup watch --on hang=record:/var/lib/findings"]),

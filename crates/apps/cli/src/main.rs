@@ -196,9 +196,13 @@ enum Command {
         /// The workload's name, or `gateway`, for `ps` to show
         name: String,
     },
-    /// Check a guest in a sandbox; `pollux observe watch` starts this command
+    /// Check a guest in a sandbox; the daemon and `pollux observe watch` start this command
     #[command(hide = true)]
-    Detector,
+    Detector {
+        /// Run this entry of `watch.programs` instead
+        #[arg(long, value_name = "COMMAND")]
+        program: Option<String>,
+    },
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
     Replica {
@@ -246,7 +250,9 @@ impl Command {
         match self {
             Self::Run(args) => args.is_foreground(),
             Self::Serve(commands::serve::ServeCommand::Gateway) => true,
-            Self::Replica { .. } | Self::Broker { .. } | Self::Observe(_) | Self::Top(_) | Self::Detector => true,
+            Self::Replica { .. } | Self::Broker { .. } | Self::Observe(_) | Self::Top(_) | Self::Detector { .. } => {
+                true
+            }
             _ => false,
         }
     }
@@ -258,7 +264,7 @@ impl Command {
             Self::Replica { .. } => c"pollux-replica",
             Self::HistoryWriter => c"pollux-history",
             Self::Broker { .. } => c"pollux-broker",
-            Self::Detector => c"pollux-detector",
+            Self::Detector { .. } => c"pollux-detector",
             Self::Serve(ServeCommand::Daemon { detach: false, stop: false, shutdown: false, .. }) => c"pollux-daemon",
             Self::Serve(ServeCommand::Gateway) => c"pollux-gateway",
             Self::Serve(ServeCommand::Pod { .. }) => c"pollux-pod",
@@ -286,7 +292,8 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         }
         Command::HistoryWriter => Ok(pollux_replica::history::run_writer_process()?),
         Command::Broker { .. } => pollux_replica::broker::run_broker(),
-        Command::Detector => pollux_diagnose::run_detector(),
+        Command::Detector { program: None } => pollux_diagnose::run_detector(),
+        Command::Detector { program: Some(command) } => pollux_diagnose::supervise_program(&command),
         Command::Replica { file, sha256, cgroup } => {
             return serve::replica::run(&file, sha256.as_deref(), cgroup.as_deref());
         }

@@ -155,6 +155,7 @@ fn specification_page_is_up_to_date() {
         "spec/machine",
         "spec/mounts",
         "spec/protection",
+        "spec/watch",
     ]);
     let mut page = "A specification is a TOML file that describes a workload. Paths are relative to the file. Sizes and\n\
         durations are strings with a unit, such as `\"512M\"` and `\"300ms\"`. The flags of `pollux run` override the keys.\n\

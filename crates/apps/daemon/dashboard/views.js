@@ -8,7 +8,7 @@ const TONES = {
 };
 const EVENT_TONES = {
   "host-down": "bad", "start-failed": "bad", "task-failed": "bad", "change-failed": "bad", finding: "bad",
-  restarted: "warn", "failed-over": "warn",
+  "action-failed": "bad", restarted: "warn", "failed-over": "warn",
 };
 const PHASES = ["detect", "claim", "replay", "resume"];
 // What is wrong with a host in each state.
@@ -301,9 +301,12 @@ function joinProgress(join) {
 function detail(state, workload) {
   const [samples, sample] = [state.samples.get(workload.name) ?? [], newest(state, workload.name)];
   const reason = workload.backups.length === 0 ? "It has no backup." : workload.task != null && "Another task is in progress.";
-  const faults = [...(sample?.status.findings ?? []).map((text) => `Finding: ${text}`), ...(sample?.status.devices.net_faults ?? [])];
+  const observer = workload.observer;
+  const findings = (observer?.findings ?? []).map((own) => `Finding (${own.kind}): ${own.message}`);
+  const faults = [...findings, ...(observer?.warnings ?? []), ...(sample?.status.devices.net_faults ?? [])];
   const health = typeof workload.health === "string" ? workload.health : Object.keys(workload.health ?? {})[0];
-  const facts = [workload.kind, workload.spec.machine.native?.image?.split("@")[0], workload.spec.protection.strategy, health, `${workload.restarts} restarts`];
+  const facts = [workload.kind, workload.spec.machine.native?.image?.split("@")[0], workload.spec.protection.strategy, health, `${workload.restarts} restarts`,
+    observer && (observer.host ? `observed on ${observer.host}` : "not being observed")];
   const power = workload.desired === "running" ? ["Stop", "stop"] : ["Start", "start"];
   return section("detail", `Workload ${workload.name}`, h("div", { class: "card stack" },
     h("div", { class: "row" }, badge(workload.state), h("small", { class: "muted" }, facts.filter(Boolean).join(" · ")),

@@ -3,6 +3,7 @@
 pub(crate) mod cgroup;
 pub(crate) mod cleanup;
 pub(crate) mod config;
+pub(crate) mod consent;
 pub(crate) mod disk_probe;
 pub(crate) mod facts;
 pub(crate) mod files;

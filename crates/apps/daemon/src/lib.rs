@@ -19,6 +19,7 @@
 //! | `http` | the routes of the HTTP API, and the dashboard |
 //! | `requests` | what the requests of clients and of other daemons do |
 //! | `reconcile` | the loop that brings this host to the desired state |
+//! | `observer` | the observer of a workload's `[watch]` |
 //! | `webhook` | the delivery of events to a webhook |
 //! | `store_mover` | the built-in store, and the moves of the store |
 //! | [`network`] | the gateway and the floating addresses |
@@ -32,6 +33,7 @@ pub mod fuzz;
 mod host;
 mod http;
 pub mod network;
+mod observer;
 mod reconcile;
 mod requests;
 mod state;

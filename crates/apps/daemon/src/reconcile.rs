@@ -7,13 +7,13 @@
 
 mod boot_scrub;
 mod fallback;
-mod findings;
 pub(crate) mod fitness;
 pub(crate) mod health;
 pub(crate) mod heartbeats;
 mod http_check;
 mod limit_events;
 mod local;
+mod observers;
 pub(crate) mod report;
 mod steps;
 mod volume_steps;
@@ -30,7 +30,6 @@ use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::{events, replica_id};
 use crate::store_mover::{self, StoreMover};
-use findings::FindingEvents;
 use heartbeats::Heartbeats;
 use limit_events::LimitEvents;
 use local::LocalReplica;
@@ -106,7 +105,6 @@ pub(crate) struct Daemon<S> {
     trusted_hosts: Vec<Host>,
     /// Why the trust directory could not be updated, so that it is logged once.
     trust_error: Option<String>,
-    findings: FindingEvents,
     limit_events: LimitEvents,
     volume_work: VolumeWork,
 }
@@ -142,7 +140,6 @@ impl<S: Store> Daemon<S> {
             claims: Default::default(),
             trusted_hosts: Default::default(),
             trust_error: Default::default(),
-            findings: Default::default(),
             limit_events: Default::default(),
             volume_work: Default::default(),
         }
@@ -258,7 +255,7 @@ impl<S: Store> Daemon<S> {
         self.scrub_boot_files();
         self.fall_back_after_divergence()?;
         self.log_adapted_strategies()?;
-        self.log_findings()?;
+        self.update_observers();
         self.log_limits()
     }
 
@@ -422,16 +419,6 @@ impl<S: Store> Daemon<S> {
             if let Some(status) = &local.status {
                 let log = |event| events::log(&mut self.store, &name.0, &event);
                 self.limit_events.update(name, status, self.started.elapsed(), log)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn log_findings(&mut self) -> Result<(), Error> {
-        for (name, local) in &self.replicas {
-            if let Some(findings) = local.status.as_ref().and_then(|status| status.findings.as_ref()) {
-                let log = |event| events::log(&mut self.store, &name.0, &event);
-                self.findings.update(name, findings, self.started.elapsed(), log)?;
             }
         }
         Ok(())

@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub(crate) api_url: Option<String>,
     /// The gaps of each workload's failovers, and of its switchovers, to this host.
     pub(crate) takeover_gaps: BTreeMap<WorkloadName, [Histogram; 2]>,
+    /// The reader of the workload whose memory the API has last read.
+    pub(crate) memory_reader: Option<(String, pollux_diagnose::MemoryReader)>,
     /// When the last successful read of the store started.
     pub(crate) read_at: Option<Instant>,
 }

@@ -1,12 +1,15 @@
-//! Writes a guest kernel's symbols as an ELF file for gdb, and its memory as a core file.
+//! Writes a guest kernel's symbols as an ELF file for gdb, and its memory or that of a native process as a core file.
 //!
-//! Source: System V ABI, "Object Files"; Linux, `fs/proc/vmcore.c` and `include/linux/elfcore.h`.
+//! Source: System V ABI, "Object Files"; Linux, `fs/proc/vmcore.c`, `fs/binfmt_elf.c` and `include/linux/elfcore.h`.
 
+use crate::guest::no_process;
+use crate::native_guest::LibraryOs;
 use anyhow::{Context, Result, ensure};
 use object::elf;
 use object::endian::Endianness;
 use object::write::elf::{FileHeader, ProgramHeader, SectionHeader, Sym, Writer};
 use pollux_observer::{Kernel, MemoryView, Registers};
+use pollux_view::{ByteBuf, MAX_READ_BYTES, Mapping, Query, ThreadState};
 use rustix::fs::{AtFlags, CWD, unlinkat};
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
@@ -26,6 +29,13 @@ const X86_REGISTERS: [&str; 27] = [
     "r15", "r14", "r13", "r12", "rbp", "rbx", "r11", "r10", "r9", "r8", "rax", "rcx", "rdx", "rsi", "rdi", "orig_rax",
     "rip", "cs", "rflags", "rsp", "ss", "fs_base", "gs_base", "ds", "es", "fs", "gs",
 ];
+/// The names of [`ThreadState::registers`].
+const THREAD_REGISTERS: [&str; 19] = [
+    "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12", "r13", "r14", "r15",
+    "rflags", "fs_base", "gs_base",
+];
+/// `PN_XNUM`: more program headers would need a section header.
+const MAX_SEGMENTS: usize = 0xffff;
 
 /// Creates a file, and fails if it exists.
 fn create_new_file(path: &Path) -> Result<File> {
@@ -33,12 +43,12 @@ fn create_new_file(path: &Path) -> Result<File> {
     file.with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn header(kernel: &Kernel<'_>, e_type: elf::FileType) -> FileHeader {
+fn header(is_x86: bool, e_type: elf::FileType) -> FileHeader {
     FileHeader {
         os_abi: elf::ELFOSABI_SYSV,
         abi_version: 0,
         e_type,
-        e_machine: if kernel.is_x86() { elf::EM_X86_64 } else { elf::EM_RISCV },
+        e_machine: if is_x86 { elf::EM_X86_64 } else { elf::EM_RISCV },
         e_entry: 0,
         e_flags: elf::FileFlags(0),
     }
@@ -69,7 +79,7 @@ pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     writer.reserve_strtab()?;
     writer.reserve_shstrtab()?;
     writer.reserve_section_headers();
-    writer.write_file_header(&header(kernel, elf::ET_EXEC))?;
+    writer.write_file_header(&header(kernel.is_x86(), elf::ET_EXEC))?;
     writer.write_null_symbol();
     let ends = symbols.iter().skip(1).map(|(_, _, addr)| *addr).chain([end]);
     for (((kind, _, addr), name), next) in symbols.iter().zip(names).zip(ends) {
@@ -119,11 +129,11 @@ fn append_note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
     }
 }
 
-fn prstatus(kernel: &Kernel<'_>, hart: usize, registers: &Registers) -> Vec<u8> {
+fn prstatus(is_x86: bool, tid: u32, registers: &Registers) -> Vec<u8> {
     let (len, pid_offset, registers_offset) = PRSTATUS_LAYOUT;
-    let names = if kernel.is_x86() { &X86_REGISTERS[..] } else { &REGISTERS };
+    let names = if is_x86 { &X86_REGISTERS[..] } else { &REGISTERS };
     let mut prstatus = vec![0; len - 8 * (REGISTERS.len() - names.len())];
-    prstatus[pid_offset..pid_offset + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
+    prstatus[pid_offset..pid_offset + 4].copy_from_slice(&tid.to_le_bytes());
     for (name, to) in names.iter().zip(prstatus[registers_offset..].chunks_exact_mut(8)) {
         to.copy_from_slice(&registers.get(name).unwrap_or(0).to_le_bytes());
     }
@@ -136,7 +146,7 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     let memory = view.memory();
     let mut notes = Vec::new();
     for (hart, registers) in view.harts().iter().enumerate() {
-        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(kernel, hart, registers));
+        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(kernel.is_x86(), hart as u32 + 1, registers));
     }
     append_note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
     // Each segment is a virtual address, a physical address and a length.
@@ -161,7 +171,7 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
         p_memsz: len,
         p_align,
     };
-    writer.write_file_header(&header(kernel, elf::ET_CORE))?;
+    writer.write_file_header(&header(kernel.is_x86(), elf::ET_CORE))?;
     writer.write_align_program_headers();
     writer.write_program_header(&segment(elf::PT_NOTE, notes_offset, (0, 0, notes.len() as u64), 4));
     for part in segments {
@@ -170,8 +180,12 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     }
     writer.write_align(4);
     writer.write(&notes);
-    let mut file = create_new_file(path)?;
-    let written = write_memory(view, &mut file, &headers, data_offset);
+    write_or_remove(path, |file| write_memory(view, file, &headers, data_offset))
+}
+
+/// Creates a file, and removes it again if `write` fails.
+fn write_or_remove(path: &Path, write: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
+    let written = write(&mut create_new_file(path)?);
     if written.is_err() {
         // The sandbox does not allow the syscall that `std::fs::remove_file` uses.
         let _ = unlinkat(CWD, path, AtFlags::empty());
@@ -195,4 +209,102 @@ fn write_memory(view: &dyn MemoryView, file: &mut File, headers: &[u8], data_off
         }
     }
     Ok(file.set_len(data_offset + memory.end - memory.start)?)
+}
+
+/// Returns the content of an `NT_FILE` note.
+fn mapped_files(mappings: &[Mapping]) -> Vec<u8> {
+    let files = Vec::from_iter(mappings.iter().filter(|mapping| mapping.name.starts_with('/')));
+    let mut words = vec![files.len() as u64, PAGE_BYTES];
+    words.extend(files.iter().flat_map(|file| [file.start, file.end, file.offset / PAGE_BYTES]));
+    let mut content = Vec::from_iter(words.into_iter().flat_map(u64::to_le_bytes));
+    content.extend(files.iter().flat_map(|file| file.name.bytes().chain([0])));
+    content
+}
+
+fn process_notes(os: &mut impl LibraryOs, pid: u32, mappings: &[Mapping]) -> Result<Vec<u8>> {
+    let threads: Vec<ThreadState> = os.request(&Query::Threads { pid, with_stacks: false })?.unwrap_or_default();
+    let auxv: ByteBuf = os.request(&Query::ProcessFile { pid, name: "auxv".into() })?.unwrap_or_default();
+    let mut notes = Vec::new();
+    for thread in threads {
+        let mut registers = Vec::from_iter(THREAD_REGISTERS.map(String::from).into_iter().zip(thread.registers));
+        registers.push(("rip".into(), thread.pc));
+        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(true, thread.tid, &Registers(registers)));
+    }
+    append_note(&mut notes, "CORE", elf::NT_AUXV.0, &auxv);
+    append_note(&mut notes, "CORE", elf::NT_FILE.0, &mapped_files(mappings));
+    Ok(notes)
+}
+
+/// Returns the header of a mapping whose content starts at `offset` in the core file.
+fn load_segment(mapping: &Mapping, offset: u64) -> ProgramHeader {
+    let len = mapping.end.saturating_sub(mapping.start);
+    let mut flags = elf::ProgramFlags(0);
+    for (letter, flag) in [('r', elf::PF_R), ('w', elf::PF_W), ('x', elf::PF_X)] {
+        if mapping.mode.contains(letter) {
+            flags |= flag;
+        }
+    }
+    ProgramHeader {
+        p_type: elf::PT_LOAD,
+        p_flags: flags,
+        p_offset: offset,
+        p_vaddr: mapping.start,
+        p_paddr: 0,
+        p_filesz: if mapping.mode.contains('r') { len } else { 0 },
+        p_memsz: len,
+        p_align: PAGE_BYTES,
+    }
+}
+
+/// Writes one process of a native workload as a sparse core file, as `gcore` does. The machine must not run meanwhile.
+pub(crate) fn write_process_core(os: &mut impl LibraryOs, pid: u32, path: &Path) -> Result<()> {
+    let mappings: Vec<Mapping> = os.request(&Query::Mappings { pid })?.ok_or_else(|| no_process(pid))?;
+    ensure!(mappings.len() + 1 < MAX_SEGMENTS, "cannot write {}: the process has too many mappings", path.display());
+    let notes = process_notes(os, pid, &mappings)?;
+    let mut headers = Vec::new();
+    let mut writer = Writer::new(Endianness::Little, true, &mut headers);
+    writer.reserve_file_header();
+    writer.reserve_program_headers(mappings.len() as u32 + 1);
+    let notes_offset = writer.reserve(notes.len() as u64, 4);
+    let mut end = writer.reserved_len().next_multiple_of(PAGE_BYTES);
+    writer.write_file_header(&header(true, elf::ET_CORE))?;
+    writer.write_align_program_headers();
+    let empty = load_segment(&Mapping::default(), notes_offset);
+    writer.write_program_header(&ProgramHeader {
+        p_type: elf::PT_NOTE,
+        p_filesz: notes.len() as u64,
+        p_align: 4,
+        ..empty
+    });
+    let mut segments = Vec::new();
+    for mapping in &mappings {
+        let segment = load_segment(mapping, end);
+        end = end.checked_add(segment.p_filesz).context("the mappings of the process are damaged")?;
+        writer.write_program_header(&segment);
+        segments.push(segment);
+    }
+    writer.write_align(4);
+    writer.write(&notes);
+    write_or_remove(path, |file| {
+        file.write_all(&headers)?;
+        file.set_len(end)?;
+        for segment in &segments {
+            write_segment(os, pid, segment, file)?;
+        }
+        Ok(())
+    })
+}
+
+/// Leaves holes for zeros, and for what is not readable, such as a mapping beyond the end of its file.
+fn write_segment(os: &mut impl LibraryOs, pid: u32, segment: &ProgramHeader, file: &mut File) -> Result<()> {
+    for offset in (0..segment.p_filesz).step_by(MAX_READ_BYTES as usize) {
+        let len = (segment.p_filesz - offset).min(MAX_READ_BYTES.into()) as u32;
+        let query = Query::Memory { pid, address: segment.p_vaddr + offset, len };
+        let bytes: ByteBuf = os.request(&query)?.unwrap_or_default();
+        if bytes.iter().any(|byte| *byte != 0) {
+            file.seek(SeekFrom::Start(segment.p_offset + offset))?;
+            file.write_all(&bytes[..bytes.len().min(len as usize)])?;
+        }
+    }
+    Ok(())
 }

@@ -34,7 +34,7 @@ pub(crate) trait Guest {
     fn kernel(&self) -> Result<&Kernel<'_>>;
 }
 
-pub(crate) fn no_process(pid: u32) -> Error {
+pub(crate) fn no_process(pid: impl std::fmt::Display) -> Error {
     let message = format!("cannot find process {pid} in the guest");
     Error::new(ErrorCode::Failed, message).hint("the view `ps` lists the processes")
 }

@@ -1,8 +1,10 @@
 //! The commands that inspect a running guest (`pollux observe`, `pollux top`) and that debug recordings (`pollux debug`).
 //!
-//! Each command is a clap type and a function that returns the exit status of the process.
+//! Each command is a clap type and a function that returns the exit status of the process. A daemon uses the
+//! [`Watcher`], the [`ActionRunner`] and the [`MemoryReader`] too.
 #![forbid(unsafe_code)]
 
+mod actions;
 mod core_file;
 mod detector;
 mod gdb_native;
@@ -12,15 +14,21 @@ mod last;
 mod native_guest;
 mod native_replay;
 mod observe;
+mod program;
+mod read;
 mod remote;
 mod replay;
 mod views;
 mod watch;
+mod watcher;
 
-pub use detector::run_detector;
+pub use actions::{ActionHooks, ActionRunner, ActionTarget, actions_for};
+pub use detector::{Check, Event, MemoryReader, Report, run_detector};
 pub use native_guest::native_sockets;
 pub use observe::{ObserveArgs, TopArgs, observe, top};
 pub use pollux_view::Socket;
+pub use program::{CUSTOM_KIND, supervise_program};
+pub use watcher::{Source, StopSignal, WatchEvent, WatchPlan, Watcher};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};

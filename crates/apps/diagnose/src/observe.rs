@@ -4,16 +4,15 @@
 //! parses guest data. It first replays a recording, which needs more than the sandbox allows.
 
 use crate::guest::{Observation, age_ms, watch_settings};
-use crate::native_guest::NativeGuest;
 use crate::native_replay;
-use crate::remote::RemoteView;
+use crate::remote::{ChunkCache, RemoteView};
 use crate::views::{self, View};
 use crate::watch::{self, WatchArgs};
 use crate::{Options, unsupported};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
-use pollux_api::spec::Engine;
-use pollux_api::{ReplicaStatus, WorkloadClient, paths};
+use pollux_api::spec::{Engine, MachineKind};
+use pollux_api::{ReplicaStatus, Side, WorkloadClient, paths};
 use pollux_machine::CowSnapshot;
 use pollux_observer::{CachedKernelInfo, Kernel, KernelInfo, MemoryView, SnapshotView};
 use pollux_replica::history::recording;
@@ -81,14 +80,25 @@ fn confine(output: Option<&Path>) -> Result<()> {
 
 /// Prints a view of a running workload. The process stays in the sandbox.
 fn show_running(workload: &WorkloadClient, view: &View, json: bool) -> Result<u8> {
-    let settings = watch_settings(workload)?;
-    let (mut session, mut cache) = KernelInfoCache::open_with_session(workload)?;
-    let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
-    confine(view.file())?;
-    if session.is_native() {
-        return views::show(&NativeGuest::new(&mut session)?, observation, view, json).map(|()| 0);
+    let status = workload.status()?;
+    if status.kind == MachineKind::Native && matches!(view, View::Core { .. }) {
+        // Each query to a running workload sees another instant.
+        let mut timeline = native_replay::NativeTimeline::of_machine(recording::copy_machine(workload)?);
+        timeline.go_to(None)?;
+        confine(view.file())?;
+        return views::show_native(timeline.machine(), Observation::default(), view, json).map(|()| 0);
     }
-    let remote = RemoteView::new(session);
+    let settings = if matches!(view, View::Check { .. }) { watch_settings(workload)? } else { Default::default() };
+    let mut session = InspectClient::observe(workload)?;
+    let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
+    if session.is_native() {
+        confine(view.file())?;
+        return views::show_native(&mut session, observation, view, json).map(|()| 0);
+    }
+    let mut cache = KernelInfoCache::open_for(workload, &status)?;
+    confine(view.file())?;
+    let mut chunks = ChunkCache::default();
+    let remote = RemoteView::new(session, &mut chunks);
     let result = show(view, json, observation, &remote, &mut cache);
     remote.take_error().and(result)
 }
@@ -103,6 +113,9 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let unsupported_error = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
     let workload = options.target(path, args.backup)?;
     ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running workload"));
+    let wants_primary = matches!(args.command, Command::View(View::Read { primary: true, .. }));
+    ensure!(!wants_primary || !args.backup, unsupported_error("--primary and --backup exclude each other"));
+    ensure!(!wants_primary || workload.is_some(), unsupported_error("--primary needs a running workload"));
     let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
     ensure!(
         is_recording || (args.at.is_none() && args.engine.is_none()),
@@ -111,13 +124,18 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     match (args.command, workload) {
         (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
         (Command::Watch(_), None) => Err(unsupported_error("`watch` needs a running workload").into()),
+        (Command::View(view @ View::Read { primary: false, .. }), Some(workload)) => {
+            let backup = WorkloadClient { side: Side::Backup, ..workload.clone() };
+            let has_backup = backup.status().is_ok_and(|status| status.role == pollux_api::Role::Backup);
+            show_running(if has_backup { &backup } else { &workload }, &view, json)
+        }
         (Command::View(view), Some(workload)) => show_running(&workload, &view, json),
         (Command::View(view), None) if native_replay::is_native(path) => {
             ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
             let mut timeline = native_replay::NativeTimeline::open(path)?;
             timeline.go_to(args.at)?;
             confine(view.file())?;
-            views::show(&NativeGuest::new(timeline.machine())?, Observation::default(), &view, json).map(|()| 0)
+            views::show_native(timeline.machine(), Observation::default(), &view, json).map(|()| 0)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
@@ -157,14 +175,12 @@ struct KernelInfoCache {
 }
 
 impl KernelInfoCache {
-    /// Opens an inspection session and the cache. The cache is optional: without it an inspection is slower.
-    fn open_with_session(workload: &WorkloadClient) -> Result<(InspectClient, Self)> {
-        let boot = boot_id(&workload.status()?);
-        let session = InspectClient::observe(workload)?;
+    /// Opens the cache for a session that has started after `earlier`. Without a cache, an inspection is only slower.
+    fn open_for(workload: &WorkloadClient, earlier: &ReplicaStatus) -> Result<Self> {
+        let boot = boot_id(earlier);
         // A failover or reboot between the two status queries would attribute the memory snapshot to the wrong boot.
         let is_same_boot = boot_id(&workload.status()?) == boot;
-        let cache = (is_same_boot && !session.is_native()).then(|| Self::open(&workload.name, boot)).flatten();
-        Ok((session, cache.unwrap_or_default()))
+        Ok(is_same_boot.then(|| Self::open(&workload.name, boot)).flatten().unwrap_or_default())
     }
 
     fn open(name: &str, boot: BootId) -> Option<Self> {

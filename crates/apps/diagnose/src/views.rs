@@ -2,9 +2,12 @@
 
 use crate::core_file as core;
 use crate::guest::{Guest, Observation, ThreadStack, format_age};
+use crate::native_guest::{LibraryOs, NativeGuest};
+use crate::read::{self, KernelMemory, NativeMemory};
+use crate::unsupported;
 use anyhow::{Context, Result};
 use clap::Subcommand;
-use pollux_api::Interval;
+use pollux_api::{Interval, ReadRequest};
 use pollux_observer::detect::Finding;
 use pollux_observer::module::Module;
 use pollux_observer::proc;
@@ -58,10 +61,25 @@ pub(crate) enum View {
         /// The file to create
         file: PathBuf,
     },
-    /// Write the guest's memory to a core file for drgn and gdb
+    /// Print values in the memory of a process, all of one instant, from the backup if there is one
+    Read {
+        /// The process ID in the guest, or a name, which selects the oldest such process
+        process: String,
+        /// ADDRESS, SYMBOL or the name of a mapped file, optionally with +OFFSET and :TYPE. Brackets follow a pointer.
+        /// TYPE is u8 to u64, i8 to i64, f32, f64, str, or a number of bytes; the default is u64
+        #[arg(required = true, value_name = "EXPRESSION")]
+        values: Vec<String>,
+        /// Read from the primary
+        #[arg(long)]
+        primary: bool,
+    },
+    /// Write the memory of a VM, or of one process of a native workload, to a core file for gdb and drgn
     Core {
         /// The file to create
         file: PathBuf,
+        /// The process of a native workload [default: 1]
+        #[arg(long)]
+        pid: Option<u32>,
     },
     /// Print each thread's stack: in the kernel of a VM, or in the program of a native workload
     Stack {
@@ -74,7 +92,7 @@ impl View {
     /// Returns the file that this view creates, if any.
     pub(crate) fn file(&self) -> Option<&Path> {
         match self {
-            Self::Symbols { file } | Self::Core { file } => Some(file),
+            Self::Symbols { file } | Self::Core { file, .. } => Some(file),
             _ => None,
         }
     }
@@ -82,15 +100,34 @@ impl View {
 
 /// Prints a view, and on standard error the instant and the age of its state.
 pub(crate) fn show(guest: &dyn Guest, observation: Observation, view: &View, json: bool) -> Result<()> {
-    let icount = guest.icount();
     let age_ms = observation.age_ms;
     write(guest, observation, view, json, &mut io::BufWriter::new(io::stdout().lock()))?;
+    print_instant(guest.icount(), age_ms, json);
+    Ok(())
+}
+
+/// Like [`show`], for a native workload.
+pub(crate) fn show_native(os: &mut impl LibraryOs, observation: Observation, view: &View, json: bool) -> Result<()> {
+    match view {
+        // The list of all processes would take time that grows with their memory.
+        View::Read { process, values, .. } => {
+            let request = ReadRequest { process: process.clone(), values: values.clone() };
+            let response = read::read(&mut NativeMemory(os), &request, observation.age_ms)?;
+            read::write(&response, json, &mut io::stdout().lock())?;
+            print_instant(response.icount, response.age_ms, json);
+            Ok(())
+        }
+        View::Core { file, pid } => core::write_process_core(os, pid.unwrap_or(1), file),
+        _ => show(&NativeGuest::new(os)?, observation, view, json),
+    }
+}
+
+fn print_instant(icount: u64, age_ms: Option<u64>, json: bool) {
     match age_ms {
         _ if json => eprintln!("{}", serde_json::json!({ "icount": icount, "age_ms": age_ms })),
         Some(age_ms) => eprintln!("state at icount {icount}, {}", format_age(age_ms)),
         None => eprintln!("saved state at icount {icount}"),
     }
-    Ok(())
 }
 
 /// Writes a view.
@@ -127,7 +164,18 @@ pub(crate) fn write(
             write_list(out, json, &findings, "", finding_lines)
         }
         View::Symbols { file } => return core::write_symbols(guest.kernel()?, file),
-        View::Core { file } => return core::write_core(guest.kernel()?, file),
+        View::Core { file, pid: None } => return core::write_core(guest.kernel()?, file),
+        View::Core { pid: Some(_), .. } => {
+            return Err(unsupported("cannot use --pid: a VM's core file has all memory").into());
+        }
+        View::Read { process, values, .. } => {
+            let request = ReadRequest { process: process.clone(), values: values.clone() };
+            return read::write(
+                &read::read(&mut KernelMemory::new(guest.kernel()?), &request, observation.age_ms)?,
+                json,
+                out,
+            );
+        }
         View::Threads { pid } => write_list(out, json, &guest.threads(*pid)?, THREADS_HEADER, thread_line),
         View::Files { pid } => write_list(out, json, &guest.files(*pid)?, "   FD MODE     POSITION NAME", file_line),
         View::Maps { pid } => write_list(out, json, &guest.mappings(*pid)?, "", mapping_line),

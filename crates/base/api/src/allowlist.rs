@@ -1,9 +1,9 @@
-//! The local paths and actions that this user has named for a cluster's workload on this machine.
+//! The local paths that this user has named for a cluster's workload on this machine.
 //!
-//! An administrator of the cluster can put any path or command into a specification, and need not have this user's
+//! An administrator of the cluster can put any path into a specification, and need not have this user's
 //! rights on this machine.
 //!
-//! Invariant: a command uses a local path or an action of a daemon's specification only if the allowlist has it. No
+//! Invariant: a command uses a local path of a daemon's specification only if the allowlist has it. No
 //! response of a daemon adds an entry, or selects the allowlist.
 
 use crate::daemon::DaemonClient;
@@ -26,8 +26,6 @@ pub enum Entry {
     Volume(PathBuf),
     /// The directory of the history.
     History(PathBuf),
-    /// An entry of `watch.on`.
-    Action(String),
 }
 
 /// The entries for one workload.
@@ -46,7 +44,6 @@ pub fn entries_of(spec: &Spec, machine: &str) -> Allowlist {
         entries.extend(volumes.filter(is_local).map(|files| Entry::Volume(files.path.clone())));
     }
     entries.extend(spec.history.iter().map(|history| Entry::History(history.dir.clone())));
-    entries.extend(spec.watch.iter().flat_map(|watch| &watch.on).cloned().map(Entry::Action));
     entries
 }
 

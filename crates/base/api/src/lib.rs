@@ -13,6 +13,7 @@ mod error;
 mod histogram;
 mod launch;
 mod management;
+mod observation;
 pub mod paths;
 mod request;
 mod response;
@@ -34,6 +35,7 @@ pub use error::{Error, ErrorCode, describe};
 pub use histogram::Histogram;
 pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, LaunchRole};
 pub use management::*;
+pub use observation::{FindingInfo, ObserverInfo, ReadRequest, ReadResponse, ReadValue};
 pub use pollux_cluster::DiskFormat;
 pub use pollux_cluster::{
     BackupPace, BranchId, Containment, DesiredState, Diagnosis, DiskCopy, DiskVersion, Event, EventKind, Exit,

@@ -195,6 +195,8 @@ pub enum ReplicaRequest {
         #[serde(skip)]
         returns: Returns<RunnerUpgrade>,
     },
+    /// Makes a primary whose strategy uses checkpoints send one soon, so that an observer of the backup sees the present.
+    Checkpoint,
     /// Stores the guest problems that `pollux observe watch` has detected, for status reports.
     Findings {
         findings: Vec<String>,
@@ -236,7 +238,7 @@ pub enum ReplicaRequest {
         container: Option<String>,
     },
     /// Starts a session for a copy-on-write snapshot of the guest, and sends an [`InspectSnapshotInfo`] once that
-    /// exists. Accepts `Read`, `Gather`, `Find` and `Snapshot` for up to 10 s.
+    /// exists. Accepts `Read`, `Gather`, `Hash`, `Find` and `Snapshot` for up to 10 s.
     Inspect,
     /// For a VM, like `Inspect`. For a native workload, the session accepts `Query` instead.
     Observe {
@@ -304,6 +306,12 @@ pub enum StreamRequest {
     },
     /// Reads 256 bytes at each of at most 160 guest physical addresses.
     Gather(Vec<u64>),
+    /// Hashes 32 KiB at each of at most 64 guest physical addresses, with XXH3 and this seed. The bytes are the
+    /// little-endian 64-bit hashes.
+    Hash {
+        seed: u64,
+        addresses: Vec<u64>,
+    },
     /// Finds the first page at or after `from` that starts with `text`. Returns its address as an `Option<u64>`.
     Find {
         from: u64,

@@ -45,6 +45,9 @@ pub struct WorkloadInfo {
     pub rollout: Option<pollux_cluster::Rollout>,
     /// The result of the health check, if the workload has one and runs.
     pub health: Option<Health>,
+    /// `None` without a `[watch]`, and in the foreground.
+    #[serde(default)]
+    pub observer: Option<crate::ObserverInfo>,
     /// The SHA-256 digest of a running native workload's runner, the program that contains its library OS.
     pub runner: Option<String>,
     /// Whether the primary's host has another current runner, which `pollux runner upgrade` or a restart would give it.

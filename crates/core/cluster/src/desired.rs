@@ -460,9 +460,14 @@ pub enum EventKind {
     Stopped,
     TaskDone,
     TaskFailed,
-    /// `pollux observe watch` has found a problem in the guest.
+    /// The workload's observer has found a problem in the guest.
     Finding,
+    /// The last of those problems is resolved.
     FindingsCleared,
+    /// An observer restarts, stops or pauses the workload because of a finding.
+    ActionStarted,
+    /// An action for a finding has failed, or the observer's host has not allowed it.
+    ActionFailed,
     /// A native workload has reached a limit, such as that of its memory or its descriptors.
     LimitReached,
     HostDown,

@@ -34,6 +34,7 @@ mod handover;
 mod invariants;
 mod lineage;
 mod numbers;
+mod observation;
 mod phase;
 mod placement;
 mod reachability;
@@ -62,6 +63,7 @@ pub use fitness::{Defect, DiskCondition, Evidence, Fitness, HostEvidence, LinkFa
 pub use forks::Fork;
 pub use lineage::{BranchId, Containment, DiskVersion, Lineage, MAX_ANCESTORS};
 pub use numbers::{OperationNumber, RecordId};
+pub use observation::{FindingId, Observation, ObserverDuty, ObserverReport, OpenFinding, Opening};
 pub use phase::{BackupWait, Phase};
 pub use placement::{
     MAX_JOINS_PER_HOST, MAX_REPLICAS_PER_CPU, MAX_REPORT_ENTRIES, RejectReason, Replicas, check_eligible, choose_host,

@@ -158,6 +158,9 @@ pub struct ReplicaReport {
     pub damaged_file: Option<String>,
     /// The result of the health check, on the primary's host.
     pub health: Option<Health>,
+    /// `None` unless the workload has a `[watch]`, and this host a replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub observer: Option<crate::ObserverReport>,
     /// This primary's recent failed attempts to start a backup, at most one per host.
     pub failures: Vec<FailedAttempt>,
 }
@@ -398,6 +401,7 @@ impl ReplicaReport {
         if let Some(Health::NotReady(cause) | Health::Unhealthy(cause)) = &mut self.health {
             texts.push(cause);
         }
+        texts.extend(self.observer.as_mut().and_then(|observer| observer.warning.as_mut()));
         texts.extend(&mut self.store_error);
         texts.extend(&mut self.damaged_file);
         texts.extend(self.failures.iter_mut().map(|failure| &mut failure.cause));

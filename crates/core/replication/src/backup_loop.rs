@@ -392,6 +392,7 @@ impl<M: Replayable> BackupLoop<M> {
             | Event::LinkUp { .. }
             | Event::PowerButton
             | Event::Pause(_)
+            | Event::RequestCheckpoint
             | Event::AwaitBackup(_)
             | Event::Unprotect
             | Event::RemoveBackup(_)

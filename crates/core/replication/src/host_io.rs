@@ -67,6 +67,8 @@ pub enum Event {
     /// An operator pauses (true) or resumes (false) the guest. This is not logged, so the guest runs after a
     /// takeover.
     Pause(bool),
+    /// An observer needs the backup's state to be current. If that applies checkpoints, it gets one even from an idle guest.
+    RequestCheckpoint,
     /// Keeps the guest from executing until its first backup has joined (`true`), or lets it start (`false`).
     /// Independent of [`Self::Pause`].
     AwaitBackup(bool),

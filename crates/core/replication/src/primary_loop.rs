@@ -388,6 +388,7 @@ impl<M: Replayable> PrimaryLoop<M> {
             Event::Control { bytes } => self.inbox.push_control_event(bytes),
             Event::LinkUp { slot } => self.inbox.push_link_up(slot),
             Event::Pause(is_paused) => self.is_paused = is_paused,
+            Event::RequestCheckpoint => self.request_checkpoint(),
             Event::AwaitBackup(awaits_backup) => self.awaits_backup = awaits_backup,
             Event::PowerButton => {
                 // A paused guest could not shut down.

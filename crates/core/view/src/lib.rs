@@ -16,7 +16,7 @@ mod query;
 mod tables;
 
 pub use output::{OutputHeader, OutputLog, OutputRecord, OutputStream};
-pub use query::{MAX_READ_BYTES, Query, QueryError, ThreadState, decode, encode};
+pub use query::{MAX_READ_BYTES, MemoryPart, MemoryRead, Query, QueryError, ThreadState, decode, encode};
 pub use serde_bytes::ByteBuf;
 pub use tables::{File, LogRecord, Mapping, Mount, Pressure, Process, Socket, SocketUser, System, TCP_STATES, Traffic};
 
@@ -31,7 +31,7 @@ pub const FINDING_NAMES: &str = "crash hang intrusion performance \
     oops out-of-memory packet-hook panic preload probe cpu-offline program-fault privilege-escalation reclaim \
     refused-connections remote-shell restart-loop setuid-root service-gone slow-responses starved \
     untrusted-library stuck-cpu syscall-hook traced-function traced-process unanswered-requests \
-    unread-requests stale-view";
+    unread-requests stale-view custom";
 
 /// Returns whether `name` is one of [`FINDING_NAMES`].
 #[must_use]

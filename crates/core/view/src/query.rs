@@ -28,6 +28,51 @@ pub enum Query {
     ReadFile { path: String, offset: u64, len: u32 },
     /// The bytes of `auxv`, `cmdline`, `comm`, `environ` or `status` in `/proc/PID`, or the target of `exe`.
     ProcessFile { pid: u32, name: String },
+    /// The ID of the oldest running process whose `comm` is `name`.
+    FindProcess { name: String },
+    /// The icount, and a [`MemoryPart`] for each read. All are of that instant.
+    Read { pid: u32, reads: Vec<MemoryRead> },
+}
+
+/// Bytes of a process, which may lie at the end of a chain of pointers.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MemoryRead {
+    pub address: u64,
+    /// For each of these, the 64-bit pointer at the current address is read, and the offset is added to it.
+    pub offsets: Vec<i64>,
+    pub len: u32,
+}
+
+/// The result of a [`MemoryRead`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct MemoryPart {
+    /// The end of the chain, or else the address of the pointer that is not readable.
+    pub address: u64,
+    /// The bytes up to the first that is not readable. Empty if a pointer is not.
+    pub bytes: ByteBuf,
+}
+
+impl MemoryRead {
+    /// The most pointers that one read follows, the most bytes that it returns, and the most reads of one query.
+    pub const MAX_POINTERS: usize = 16;
+    pub const MAX_BYTES: u32 = 32 << 10;
+    pub const MAX_READS: usize = 256;
+
+    /// Returns a read that follows no pointer.
+    #[must_use]
+    pub fn at(address: u64, len: u32) -> Self {
+        Self { address, offsets: Vec::new(), len }
+    }
+
+    /// Follows the chain. `read` returns the readable start of the bytes at an address.
+    pub fn perform(&self, mut read: impl FnMut(u64, u32) -> Vec<u8>) -> MemoryPart {
+        let mut address = self.address;
+        for offset in self.offsets.iter().take(Self::MAX_POINTERS) {
+            let Ok(pointer) = read(address, 8).try_into() else { return MemoryPart { address, bytes: ByteBuf::new() } };
+            address = u64::from_le_bytes(pointer).wrapping_add_signed(*offset);
+        }
+        MemoryPart { address, bytes: read(address, self.len.min(Self::MAX_BYTES)).into() }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

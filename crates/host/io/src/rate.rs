@@ -1,4 +1,4 @@
-//! Rate limiting for log messages that a guest can trigger at will.
+//! Rate limiting for log messages and other work that a guest can trigger at will.
 
 use crate::clock;
 use pollux_replication::HostTime;
@@ -36,10 +36,49 @@ impl RateLimiter {
     }
 }
 
+/// Allows a burst of operations, and then one in each period.
+#[derive(Clone, Debug)]
+pub struct TokenBucket {
+    burst: u32,
+    period: Duration,
+    /// When the bucket will be full again.
+    full_at: HostTime,
+}
+
+impl TokenBucket {
+    /// Returns a full bucket.
+    #[must_use]
+    pub const fn new(burst: u32, period: Duration) -> Self {
+        Self { burst, period, full_at: HostTime(0) }
+    }
+
+    /// Takes a token, if there is one.
+    pub fn try_take(&mut self) -> bool {
+        self.try_take_at(clock::now())
+    }
+
+    fn try_take_at(&mut self, now: HostTime) -> bool {
+        let full_at = self.full_at.max(now).after(self.period);
+        let has_token = full_at.since(now) <= self.period * self.burst;
+        if has_token {
+            self.full_at = full_at;
+        }
+        has_token
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use pollux_types::nanos;
+
+    #[test]
+    fn bucket_allows_its_burst_and_then_one_in_each_period() {
+        let mut bucket = TokenBucket::new(3, WINDOW);
+        let mut taken_at =
+            |periods: u64| (0..10).take_while(|_| bucket.try_take_at(HostTime(periods * nanos(WINDOW)))).count();
+        assert_eq!([taken_at(0), taken_at(1), taken_at(100)], [3, 1, 3]);
+    }
 
     #[test]
     fn flood_is_limited_and_counted() {

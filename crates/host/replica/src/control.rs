@@ -169,6 +169,7 @@ impl RequestHandler {
                 self.send(Event::Wakeup)
             }
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
+            ReplicaRequest::Checkpoint => self.send(Event::RequestCheckpoint),
             ReplicaRequest::Findings { mut findings, age_ms } => {
                 findings.truncate(MAX_FINDINGS);
                 self.status.set_findings(findings, age_ms);
@@ -250,6 +251,7 @@ impl RequestHandler {
             done: None,
             rollout: None,
             health: None,
+            observer: None,
             runner: status.runner,
             has_old_runner: false,
             restarts: 0,

@@ -52,6 +52,9 @@ pub const MAX_READ_BYTES: u32 = 256 << 10;
 pub const GATHER_BYTES: usize = 256;
 /// Maximum number of addresses in a gather request, chosen so that they fit into one message.
 pub const MAX_GATHER_ADDRESSES: usize = 160;
+/// Bytes hashed at each address of a hash request, and its maximum number of addresses.
+pub const HASHED_BYTES: usize = 32 << 10;
+pub const MAX_HASHED_ADDRESSES: usize = 64;
 /// Time spent on a search per iteration of the replication loop.
 const TIME_BUDGET: Duration = Duration::from_micros(50);
 /// Pages processed between two reads of the clock.
@@ -110,6 +113,9 @@ impl ActiveSession {
             }
             StreamRequest::Gather(addrs) => {
                 machine.inspector().and_then(|snapshot| gather(snapshot, &addrs, GATHER_BYTES))
+            }
+            StreamRequest::Hash { seed, addresses } => {
+                machine.inspector().and_then(|snapshot| hash_all(snapshot, seed, &addresses))
             }
             StreamRequest::Snapshot => match next_snapshot_chunk(machine) {
                 // A copy is finite, so each chunk renews the session for its whole duration.
@@ -370,6 +376,23 @@ fn gather(machine: &dyn Inspect, addrs: &[u64], bytes_per_address: usize) -> Opt
         machine.inspect_memory(GuestAddr(*addr), &mut bytes[from..]).then_some(())?;
     }
     Some(bytes)
+}
+
+/// Returns the hash by which an observer finds that its copy of `bytes` is current. The guest must not know `seed`.
+#[must_use]
+pub fn hash_memory(bytes: &[u8], seed: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(bytes, seed)
+}
+
+/// Returns `None` if any range is not RAM.
+fn hash_all(machine: &dyn Inspect, seed: u64, addresses: &[u64]) -> Option<Vec<u8>> {
+    let mut hashes = Vec::new();
+    let mut bytes = vec![0; HASHED_BYTES];
+    for address in addresses.iter().take(MAX_HASHED_ADDRESSES) {
+        machine.inspect_memory(GuestAddr(*address), &mut bytes).then_some(())?;
+        hashes.extend(hash_memory(&bytes, seed).to_le_bytes());
+    }
+    Some(hashes)
 }
 
 /// Returns the next chunk of the serialized snapshot: empty while its size is being measured, and `None`

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 /// The most events that are reported at a time. Older ones are left out.
 const MAX_EVENTS: usize = 20;
 
-const WARNINGS: [EventKind; 14] = [
+const WARNINGS: [EventKind; 15] = [
     EventKind::StartFailed,
     EventKind::Restarted,
     EventKind::ChangeFailed,
@@ -28,6 +28,7 @@ const WARNINGS: [EventKind; 14] = [
     EventKind::Unprotected,
     EventKind::TaskFailed,
     EventKind::Finding,
+    EventKind::ActionFailed,
     EventKind::LimitReached,
     EventKind::HostDown,
 ];

@@ -93,6 +93,7 @@ pub(crate) fn stopped() -> Observation {
         done: None,
         rollout: None,
         health: None,
+        observer: None,
         runner: None,
         has_old_runner: false,
         restarts: 0,

@@ -14,7 +14,7 @@ pub(crate) const POD: &str = "spec.template.spec";
 const SET_FIELDS: [(&str, &str); 9] = [
     (
         "spec",
-        "replicas selector serviceName template volumeClaimTemplates protection imageCommands podManagementPolicy \
+        "replicas selector serviceName template volumeClaimTemplates protection watch imageCommands podManagementPolicy \
          minReadySeconds revisionHistoryLimit updateStrategy persistentVolumeClaimRetentionPolicy strategy \
          progressDeadlineSeconds ordinals",
     ),

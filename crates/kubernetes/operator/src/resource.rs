@@ -38,6 +38,8 @@ pub(crate) struct ProtectedSetSpec {
     pub(crate) progress_deadline_seconds: Option<i32>,
     #[serde(default)]
     pub(crate) protection: Protection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) watch: Option<Watch>,
     /// The entry point, the command and the stop signal of each image, by its name in the template. `kubectl pollux
     /// convert` writes them. A pod reads those of other images from the registry, if its container has no `command`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -71,6 +73,23 @@ pub(crate) struct Protection {
     /// The storage class of the pods' claims. The default is that of the workload's first claim. It cannot change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) storage_class_name: Option<String>,
+}
+
+/// Makes the backup's pod observe the workload. The keys are those of Pollux's table `watch`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Watch {
+    /// The time between two checks. The default is 1s.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) interval: Option<String>,
+    /// How long a request may wait before it counts as hung. The default is 10s.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) hung: Option<String>,
+    /// Reactions, each `KIND=restart` or `KIND=webhook:URL`. YAML 1.1 reads Pollux's key `on` as a boolean.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) actions: Vec<String>,
+    /// Findings that are left out, each `KIND` or `KIND=TEXT`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ignore: Vec<String>,
 }
 
 /// Sets are watched as plain JSON, so that one which cannot be parsed does not hide all others.

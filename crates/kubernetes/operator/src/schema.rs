@@ -111,7 +111,7 @@ pub(crate) fn definition() -> Value {
     let spec = &mut root["properties"]["spec"]["properties"];
     for (name, schema) in spec.as_object_mut().expect("the specification is an object") {
         let kind = match name.as_str() {
-            "protection" | "imageCommands" => continue,
+            "protection" | "watch" | "imageCommands" => continue,
             "strategy" | "progressDeadlineSeconds" => "deployment",
             _ => "statefulset",
         };

@@ -354,6 +354,21 @@ fn small_request_of_memory_is_no_limit() {
 }
 
 #[test]
+fn watch_has_only_the_actions_that_a_pod_can_run() {
+    let convert = |watch| {
+        let mut set = example();
+        set["spec"]["watch"] = watch;
+        accept(&set).ok().map(|workload| workload.spec.watch.expect("the table exists"))
+    };
+    assert_eq!(convert(json!({})), Some(Default::default()));
+    let actions = ["deadlock=restart", "any=webhook:http://alerts/a"];
+    assert_eq!(convert(json!({ "hung": "5s", "actions": actions })).expect("accept the set").on, actions);
+    for watch in [json!({ "actions": ["any=exec:id"] }), json!({ "hung": "long" }), json!({ "ignore": ["hnag"] })] {
+        assert_eq!(convert(watch), None);
+    }
+}
+
+#[test]
 fn parallel_threads_select_the_strategy_and_a_cpu_limit_does_not() {
     use pollux_api::spec::StrategyKind::{Lockstep, Remus};
     let convert = |protection| {

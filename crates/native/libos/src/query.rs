@@ -21,7 +21,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use linux_raw_sys::general as nr;
 use pollux_view::{
-    self as view, ByteBuf, FutexWait, GuestView, MAX_READ_BYTES, Program, Query, QueryError, Wait, encode,
+    self as view, ByteBuf, FutexWait, GuestView, MAX_READ_BYTES, MemoryPart, MemoryRead, Program, Query, QueryError,
+    Wait, encode,
 };
 use zerocopy::IntoBytes;
 
@@ -65,6 +66,8 @@ impl Libos {
                 )
             }
             Some(Query::ProcessFile { pid, name }) => encode(&reader.process_file(pid, &name).map(ByteBuf::from)),
+            Some(Query::FindProcess { name }) => encode(&reader.find_process(&name)),
+            Some(Query::Read { pid, reads }) => encode(&reader.read_all(pid, &reads)),
             Some(Query::ReadFile { path, offset, len }) => {
                 encode(&self.peek_file(&path, offset, len, host.backend()).ok_or(QueryError::NotFound))
             }
@@ -154,6 +157,24 @@ impl<'a> Reader<'a> {
     fn read(&mut self, process: &Process, range: &Range<u64>, max_bytes: u64) -> Vec<u8> {
         let end = range.end.min(range.start.saturating_add(max_bytes));
         self.os.peek_memory(process.id, &(range.start..end), self.host.backend())
+    }
+
+    fn find_process(&self, name: &str) -> QueryResult<u32> {
+        let running = self.os.tasks.processes().values().filter(|process| !process.tasks.is_empty());
+        let named = running.filter(|process| self.name(process) == name.as_bytes());
+        named.min_by_key(|process| process.started_ns).map(|process| process.id).ok_or(QueryError::NotFound)
+    }
+
+    fn read_all(&mut self, pid: u32, reads: &[MemoryRead]) -> QueryResult<(u64, Vec<MemoryPart>)> {
+        let process = self.process(pid)?;
+        if reads.len() > MemoryRead::MAX_READS {
+            return Err(QueryError::TooLarge);
+        }
+        let mut parts = Vec::new();
+        for read in reads {
+            parts.push(read.perform(|address, len| self.read(process, &(address..u64::MAX), len.into())));
+        }
+        Ok((self.host.steps(), parts))
     }
 
     fn view(&mut self, used_bytes: u64) -> QueryResult<GuestView> {

@@ -77,6 +77,7 @@ pub(crate) const SYMBOLS: &[&str] = &[
     "sys_call_table",
     "system_state",
     "tainted_mask",
+    "total_swap_pages",
     "tcp_hashinfo",
     "udp_table",
     "vm_event_states",

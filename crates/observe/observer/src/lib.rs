@@ -7,7 +7,8 @@
 //!             └► processes, modules, mounts, files, sockets, stacks, log, pressure
 //! ```
 //!
-//! [`detect`] also serves native workloads, and [`unwind`] reads their stacks.
+//! [`detect`] also serves native workloads, and [`unwind`] reads their stacks. [`expression`] and [`dynamic_symbols`]
+//! locate a value in a process of either kind.
 //!
 //! Invariants: every field offset comes from the kernel's BTF. No guest data causes a panic, an endless loop or
 //! unbounded allocation: all reads share one budget ([`view::READ_BUDGET_BYTES`]), and each list node is visited once.
@@ -19,6 +20,8 @@ pub mod btf;
 mod constants;
 mod coreinfo;
 pub mod detect;
+pub mod dynamic_symbols;
+pub mod expression;
 mod file;
 mod guest_view;
 pub mod hart;
@@ -31,6 +34,7 @@ mod mount;
 pub mod paging;
 pub mod proc;
 mod process;
+mod process_memory;
 mod record;
 mod socket;
 pub mod stack;

@@ -183,6 +183,23 @@ fn describe(WorkloadDetail { info, replica, unsupported, closed_ports }: &Worklo
             add_line("finding", format!("{finding} (as of {age_s:.1} s ago)"));
         }
     }
+    if let Some(observer) = &info.observer {
+        add_line("observer", observer.host.as_ref().map_or("not being observed".into(), |host| format!("on {host}")));
+        for warning in &observer.warnings {
+            add_line("warning", warning.clone());
+        }
+        for finding in &observer.findings {
+            add_line(
+                "finding",
+                format!("{} [{}, since {}]", finding.message, finding.kind, format_time(finding.found_ms)),
+            );
+        }
+    } else if info.spec.watch.is_some() && replica.as_ref().is_some_and(|status| status.findings.is_none()) {
+        add_line(
+            "observer",
+            format!("not being observed; in the foreground, run `pollux observe {} watch`", info.name),
+        );
+    }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
         add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));
     }

@@ -127,3 +127,22 @@ fn stream_of_events_resumes_on_another_host() {
     });
     assert!(moved.is_some_and(|takeover| !takeover.is_requested && takeover.claim_ns > 0), "{moved:?}");
 }
+
+#[test]
+fn memory_is_read_from_the_backup_by_the_role_admin() {
+    let api = Api::start(2);
+    api.run_service("");
+    api.cluster.wait_for_primary_and_backup();
+    let read = |token: &str, expression: &str| {
+        let headers = [("Authorization", &*format!("Bearer {token}")), ("Content-Type", "application/json")];
+        let body = serde_json::json!({ "process": "1", "values": [expression, "0"] }).to_string();
+        api.send_with(0, "POST /v1/workloads/vm/replicas/backup/read", &headers, body.as_bytes())
+    };
+    assert_eq!(refusal(read(&api.read, "main:1")).0, 403);
+    assert_eq!(refusal(read(&api.admin, "[main")).1, "invalid-argument");
+    let response: Value = eventually("the backup has started the program", || {
+        let text = read(&api.admin, "main:u8").body_mut().read_to_string().ok()?;
+        serde_json::from_str::<Value>(&text).ok().filter(|response| response["values"][0]["value"].is_u64())
+    });
+    assert_eq!(response["values"][1]["error"], "the memory at 0x0 is not readable");
+}

@@ -5,7 +5,7 @@ use crate::common::cluster::Cluster;
 use crate::common::{free_port, path_in, run_expect_err, run_ok, successful_output};
 use pollux_api::ErrorCode;
 use pollux_api::archive::Archive;
-use pollux_api::spec::{Machine, Spec, Watch};
+use pollux_api::spec::{Machine, Spec};
 use std::process::Command;
 
 /// Changes the specification of `vm` through the API, as the holder of a token can.
@@ -19,7 +19,7 @@ fn tamper(cluster: &Cluster, change: impl FnOnce(&mut Spec)) {
 }
 
 #[test]
-fn commands_use_only_the_paths_and_actions_that_the_user_has_named() {
+fn commands_use_only_the_paths_that_the_user_has_named() {
     let cluster = Cluster::start(1);
     let [conf, private, history] = ["conf", "private", "history"].map(|name| path_in(cluster.directory(), name));
     for directory in [&conf, &private] {
@@ -38,7 +38,6 @@ fn commands_use_only_the_paths_and_actions_that_the_user_has_named() {
     tamper(&cluster, |spec| {
         let Machine::Native(native) = &mut spec.machine else { panic!("{spec:?}") };
         native.binds[0].host.path = private.clone().into();
-        spec.watch = Some(Watch { on: vec!["any=exec:id".into()], ..Watch::default() });
         spec.history = Some(pollux_api::spec::History::new(history.clone().into()));
     });
     // An `apply` that changes another key names nothing.
@@ -49,7 +48,6 @@ fn commands_use_only_the_paths_and_actions_that_the_user_has_named() {
     }
     let watch = ["observe", "vm", "watch", "--count", "1"];
     let record = format!("--on=any=record:{}", path_in(cluster.directory(), "kept"));
-    assert_eq!(cluster.run_expect_err(0, &watch).code, ErrorCode::PermissionDenied);
     assert_eq!(cluster.run_expect_err(0, &[&watch[..], &[&record]].concat()).code, ErrorCode::PermissionDenied);
     cluster.run_ok(0, &[&watch[..], &[&record, "--history-dir", &history]].concat());
 
@@ -60,15 +58,14 @@ fn commands_use_only_the_paths_and_actions_that_the_user_has_named() {
 }
 
 #[test]
-fn watch_accepts_the_actions_of_the_users_own_file() {
+fn watch_reads_the_history_of_the_users_own_file() {
     let cluster = Cluster::start(1);
     let (directory, _) = cluster.prepare_workload(pollux_api::spec::MachineKind::Native, "workload");
     let file = path_in(&directory, "vm.toml");
-    let keys = "history.dir = 'history'\nwatch.on = ['any=exec:true', 'hang=record:/nonexistent']\n";
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + keys).unwrap();
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "history.dir = 'history'\n").unwrap();
     cluster.run_ok(0, &["run", "-d", &file]);
     cluster.run_ok(0, &["apply", "--name", "vm", "--label", "a=b"]);
-    cluster.run_ok(0, &["observe", "vm", "watch", "--count", "1"]);
+    cluster.run_ok(0, &["observe", "vm", "watch", "--count", "1", "--on=hang=record:/nonexistent"]);
 }
 
 #[test]

@@ -43,6 +43,8 @@ mod native;
 #[cfg(target_arch = "x86_64")]
 mod newer_records;
 #[cfg(target_arch = "x86_64")]
+mod observers;
+#[cfg(target_arch = "x86_64")]
 mod partitions;
 #[cfg(target_arch = "x86_64")]
 mod pipeline;

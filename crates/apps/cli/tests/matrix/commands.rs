@@ -247,6 +247,7 @@ fn observe(s: &mut TestWorkload<'_>) {
     for side in ["", " --backup"] {
         assert_eq!(s.json(&format!("observe vm ps{side}"))[0]["comm"], "counter");
     }
+    assert_eq!(s.json("observe vm read counter counter:4")["values"][0]["value"], "7f454c46");
     s.cluster.run_ok(s.hosts[2], &["observe", "vm", "--backup", "watch", "--count", "1"]);
     assert!(s.cluster.status(s.hosts[1]).findings.is_some());
 }

@@ -10,6 +10,7 @@
 //!  store.json    what this host has last written to the store
 //!  probe         the block that the disk probe overwrites
 //!  api.json      where and how the HTTP API is served on TCP
+//!  watch.allow   the actions and programs of `[watch]` that this host's administrator allows
 //!  audit.log     the requests that would change something
 //!  denied.log    those of them that a token with the role `read` has sent
 //!  trust/        the host's key and its known peers
@@ -255,6 +256,12 @@ impl HostDir {
     /// Fails as [`pollux_fs::replace`] does.
     pub fn set_record_key(&self, key: RecordKey) -> io::Result<()> {
         pollux_fs::replace(&self.0.join("record.key"), 0o600, &key.0)
+    }
+
+    /// The file whose lines are the actions and programs of `[watch]` that this host runs.
+    #[must_use]
+    pub fn consent_path(&self) -> PathBuf {
+        self.0.join("watch.allow")
     }
 
     pub(crate) fn state_key_path(&self) -> PathBuf {

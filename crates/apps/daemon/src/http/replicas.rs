@@ -17,8 +17,8 @@ use futures_util::StreamExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    Error, ErrorCode, LogEvent, LogStart, ReplicaRequest, ReplicaStatus, SESSION_PROTOCOL, Side, StorageRequest,
-    UnsupportedSyscall,
+    Error, ErrorCode, LogEvent, LogStart, ReadRequest, ReadResponse, ReplicaRequest, ReplicaStatus, SESSION_PROTOCOL,
+    Side, StorageRequest, UnsupportedSyscall,
 };
 use pollux_replica::ErrorExt;
 use serde::Deserialize;
@@ -30,6 +30,7 @@ use std::pin::pin;
 routes! {
     get "/v1/workloads/{name}/replicas/{side}" => get_replica,
     get "/v1/workloads/{name}/replicas/{side}/unsupported" => list_unsupported,
+    post "/v1/workloads/{name}/replicas/{side}/read" => read_memory,
     post "/v1/workloads/{name}/replicas/{side}/session" => open_session,
     post "/v1/workloads/{name}/storage/session" => open_storage,
     get "/v1/workloads/{name}/logs" => get_logs,
@@ -51,6 +52,19 @@ async fn list_unsupported(
         handler.query(name, |returns| Destination::Replica(side, ReplicaRequest::Unsupported(returns)))
     });
     list.await.map(Json)
+}
+
+/// Read values in the memory of a process, all at one instant, as `pollux observe read` does.
+///
+/// It changes nothing, but memory may hold secrets, so it needs the role `admin`. Read from the backup if there is one.
+#[utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/read", tag = "replicas", request_body = ReadRequest, responses((status = 200, description = "A value that cannot be read has an error.", body = ReadResponse)))]
+async fn read_memory(
+    State(app): State<App>,
+    Path((name, side)): Path<(String, Side)>,
+    Json(request): Json<ReadRequest>,
+) -> Result<impl IntoResponse, ApiError> {
+    let response = app.run(move |handler| handler.read_memory(&name, side, &request)).await?;
+    Ok((Extension(Detail::Unchanged), Json(response)))
 }
 
 /// Returns the pending upgrade, if the request asks for a session.

@@ -3,6 +3,7 @@
 
 use crate::host::files::{self, CommitCache};
 use crate::host::process::ReplicaProcess;
+use crate::observer::ObserverHandle;
 use crate::reconcile::Daemon;
 use crate::reconcile::boot_scrub::BootScrub;
 use crate::reconcile::health::{self, HealthMonitor};
@@ -11,7 +12,8 @@ use crate::store::records::{ClusterRecords, Store, WorkloadRecord, store_unavail
 use crate::store::replica_id::ReplicaId;
 use pollux_api::{Error, ReplicaRequest, ReplicaStatus, SpaceLimits, StoreFault};
 use pollux_cluster::{
-    ClusterView, DesiredState, HostName, OperationNumber, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName,
+    ClusterView, DesiredState, HostName, ObserverReport, OperationNumber, ReplicaFault, ReplicaReport, ReplicaState,
+    WorkloadName,
 };
 use pollux_replica::error_line;
 use pollux_types::Generation;
@@ -69,6 +71,9 @@ pub(crate) struct LocalReplica {
     pub(crate) boot_scrub: BootScrub,
     /// The value of [`ReplicaStatus::uses_temporary_remus`] that the events cover.
     pub(crate) has_reported_remus: bool,
+    pub(crate) observer: Option<ObserverHandle>,
+    /// For [`ReplicaReport::observer`].
+    pub(crate) observer_report: Option<ObserverReport>,
     commits: CommitCache,
     applied: Option<AppliedSettings>,
     /// The number of the process, and the space that it was last told of.

@@ -201,9 +201,11 @@ impl<S: Store> Daemon<S> {
             let id = self.records.known_workload(name).map(|record| record.id);
             let is_current = local.saved.as_ref().is_some_and(|saved| id.is_none_or(|id| id == saved.id));
             let mut report = match &local.start_failure {
-                _ if is_current => {
-                    ReplicaReport { failures: self.reconciler.failed_attempts(name), ..local.report.clone() }
-                }
+                _ if is_current => ReplicaReport {
+                    failures: self.reconciler.failed_attempts(name),
+                    observer: local.observer_report.clone(),
+                    ..local.report.clone()
+                },
                 Some(StartFailure { number, cause }) => {
                     let state = pollux_cluster::ReplicaState::Failed { cause: cause.clone() };
                     ReplicaReport { number: *number, state, ..ReplicaReport::default() }

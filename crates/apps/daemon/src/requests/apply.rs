@@ -85,6 +85,10 @@ fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
         let mut keys = BTreeMap::new();
         let memory = Some(pollux_api::ByteSize(spec.memory_bytes()));
         flatten("", &serde_json::to_value(Spec { memory, ..spec.clone() }).unwrap_or_default(), &mut keys);
+        // This table has an effect without any key.
+        if spec.watch.is_some() {
+            keys.insert("watch".into(), "{}".into());
+        }
         keys
     });
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).collect();
@@ -338,6 +342,12 @@ impl<S: Store> Handler<S> {
 mod tests {
     use super::*;
     use pollux_api::spec::Native;
+
+    #[test]
+    fn empty_watch_is_a_change_without_a_restart() {
+        let found = changes(&Spec::default(), &Spec { watch: Some(Default::default()), ..Spec::default() });
+        assert_eq!(Vec::from_iter(found.iter().map(|change| (&*change.key, change.needs_restart))), [("watch", false)]);
+    }
 
     #[test]
     fn changes_hide_variables_and_name_what_needs_a_restart() {

@@ -149,6 +149,26 @@ impl<S: Store> Handler<S> {
         self.query(name.into(), |returns| Destination::Replica(side, ReplicaRequest::Status(returns)))
     }
 
+    pub(crate) fn read_memory(
+        &self,
+        name: &str,
+        side: Side,
+        request: &pollux_api::ReadRequest,
+    ) -> Result<pollux_api::ReadResponse, Error> {
+        // A guest may have taken its reader over, so that serves no other workload.
+        let kept = self.shared.lock().memory_reader.take_if(|(owner, _)| owner == name);
+        let mut reader = kept.map(|(_, reader)| reader).unwrap_or_default();
+        let open = || {
+            let destination = Destination::Replica(side, ReplicaRequest::Observe { at_exit: false });
+            pollux_replica::inspect::InspectClient::wait_for_start(self.open(name.into(), destination)?)
+        };
+        let response = reader.read(open, request);
+        let replaced = self.shared.lock().memory_reader.replace((name.into(), reader));
+        // This waits for a process, and so must not happen under the lock.
+        drop(replaced);
+        response
+    }
+
     pub(super) fn forward(
         &self,
         name: &str,

@@ -1,7 +1,7 @@
 //! Converts the cluster's records into the status types of the API.
 
 use crate::store::records::{StoredWorkload, WorkloadRecord};
-use pollux_api::{HostInfo, HostLoss, HostState, WorkloadInfo};
+use pollux_api::{FindingInfo, HostInfo, HostLoss, HostState, ObserverInfo, WorkloadInfo};
 use pollux_arbiter::kv::StoreHealth;
 use pollux_cluster::{ClusterView, Host, HostName, ReplicaState, StoreMember, StoreStatus};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -43,6 +43,7 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         done: state.done.clone(),
         rollout: state.rollout.clone(),
         health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
+        observer: record.spec.watch.as_ref().map(|_| observer_info(view, record)),
         runner: runner.cloned(),
         has_old_runner: runner.is_some() && runner != current_runner,
         restarts: state.restarts,
@@ -51,6 +52,25 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         created_ms: Some(record.created_ms),
         spec: record.spec.clone(),
     }
+}
+
+fn observer_info(view: &ClusterView, record: &WorkloadRecord) -> ObserverInfo {
+    let mut info = ObserverInfo::default();
+    for (host, replica) in view.replicas(&record.state.name) {
+        let Some(observer) = &replica.observer else { continue };
+        if observer.is_observing && (info.host.is_none() || view.observer_host(&record.state) == Some(host)) {
+            info.host = Some(host.clone());
+        }
+        info.warnings.extend(observer.warning.iter().map(|warning| format!("{host}: {warning}")));
+    }
+    for open in record.observation.of_run(record.state.ended_number) {
+        info.findings.push(FindingInfo {
+            kind: open.id.kind.clone(),
+            message: open.message.clone(),
+            found_ms: open.found_ms,
+        });
+    }
+    info
 }
 
 /// Converts the condition of the store's servers, and finds the cluster hosts that run them.

@@ -92,7 +92,7 @@ const VOLUMES: [Metric<Volume>; 4] = [
     ),
 ];
 
-const WORKLOADS: [Metric<Workload>; 14] = [
+const WORKLOADS: [Metric<Workload>; 16] = [
     ("workload_desired", "1 if the workload should run", Gauge(|(w, _)| flag(w.desired == DesiredState::Running))),
     ("workload_running", "1 if the workload has a primary", Gauge(|(w, _)| flag(w.primary.is_some()))),
     (
@@ -129,6 +129,16 @@ const WORKLOADS: [Metric<Workload>; 14] = [
         Gauge(|(w, _)| flag(w.spec.health_check().map(|_| w.health == Some(Health::Healthy))?)),
     ),
     (
+        "workload_observed",
+        "1 if the workload's observer works; absent without a `[watch]`",
+        Gauge(|(w, _)| flag(w.observer.as_ref()?.host.is_some())),
+    ),
+    (
+        "findings",
+        "The unresolved problems that the observer has found; absent without a `[watch]`",
+        Gauge(|(w, _)| Some(w.observer.as_ref()?.findings.len() as f64)),
+    ),
+    (
         "workload_snapshot_interval_seconds",
         "The time between two scheduled snapshots; absent without them",
         Gauge(|(w, _)| Some(w.spec.history.as_ref()?.snapshot_interval?.0.as_secs_f64())),
@@ -154,7 +164,7 @@ fn limits_reached(replica: &Replica) -> Vec<(&'static str, u64)> {
     LimitKind::ALL.iter().map(|kind| (kind.name(), count(kind.name()))).collect()
 }
 
-const REPLICAS: [Metric<Replica>; 20] = [
+const REPLICAS: [Metric<Replica>; 19] = [
     ("up", "1 if the replica responds", Gauge(|s| flag(s.is_some()))),
     (
         "primary",
@@ -171,11 +181,6 @@ const REPLICAS: [Metric<Replica>; 20] = [
         "generation",
         "The workload's generation, which increases with each failover",
         Gauge(|s| Some(s.as_ref()?.generation as f64)),
-    ),
-    (
-        "findings",
-        "Faults detected in the guest; absent unless `pollux observe watch` runs",
-        Gauge(|s| Some(s.as_ref()?.findings.as_ref()?.len() as f64)),
     ),
     (
         "limit_reached",
@@ -411,15 +416,13 @@ mod tests {
     }
 
     #[test]
-    fn unwatched_guest_has_no_findings_series_and_hung_replica_is_down() {
-        let watched = ReplicaStatus { findings: Some(vec!["hung".into()]), ..ReplicaStatus::default() };
-        let replicas = [("watched", Some(watched)), ("other", Some(ReplicaStatus::default())), ("hangs", None)];
+    fn hung_replica_is_down() {
+        let replicas = [("other", Some(ReplicaStatus::default())), ("hangs", None)];
         let text = render(Scrape {
             replicas: replicas.map(|(name, status)| (name.into(), status)).into(),
             ..Scrape::default()
         });
         let lines = |word| text.lines().filter(|line| line.contains(word)).collect::<Vec<_>>();
-        assert_eq!(lines("findings{"), [r#"pollux_findings{name="watched"} 1.0"#]);
         assert_eq!(lines("hangs"), [r#"pollux_up{name="hangs"} 0.0"#]);
     }
 }

@@ -12,8 +12,8 @@ use pollux_api::{Error, ErrorCode, Spec, TokenInfo};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
 use pollux_cluster::{
-    Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, RECORD_FORMAT, RecordId,
-    Requirements, RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
+    Attachment, ClusterView, DesiredState, EXTENDED_FORMAT, Host, HostName, HostReport, Observation, RECORD_FORMAT,
+    RecordId, Requirements, RestartPolicy, VolumeRecord, WorkloadName, WorkloadState,
 };
 use pollux_replica::ErrorExt;
 use serde::de::DeserializeOwned;
@@ -142,6 +142,8 @@ pub(crate) struct WorkloadRecord {
     /// A digest of each archive of read-only files of the host that leaves out their times.
     #[serde(default)]
     pub(crate) contents: BTreeMap<PathBuf, String>,
+    #[serde(default, skip_serializing_if = "Observation::is_empty")]
+    pub(crate) observation: Observation,
 }
 
 /// The fields of a [`WorkloadRecord`] that `pollux apply` replaces.
@@ -651,6 +653,37 @@ pub(crate) fn modify_workload<O>(
         Ok((record.encode(key)?, outcome))
     });
     changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
+}
+
+/// Applies an observer's change to the record `id`, and returns the result. It writes nothing if nothing changes.
+pub(crate) fn modify_observation(
+    store: &mut impl Store,
+    key: &RecordKey,
+    name: &WorkloadName,
+    id: RecordId,
+    mut modify: impl FnMut(&mut Observation),
+) -> Result<WorkloadRecord, Error> {
+    let mut apply = |stored: StoredWorkload| {
+        let mut record = stored.require_known("observe")?.clone();
+        if record.id != id {
+            return Err(not_found(&name.0));
+        }
+        let before = record.observation.clone();
+        modify(&mut record.observation);
+        Ok((record.observation != before, record))
+    };
+    if let (false, record) = apply(get(store, key, &name.0)?)? {
+        return Ok(record);
+    }
+    modify_record(
+        store,
+        &format!("workloads/{name}"),
+        |entry| StoredWorkload::decode(entry, key),
+        |stored| {
+            let (_, record) = apply(stored)?;
+            Ok((record.encode(key)?, record))
+        },
+    )
 }
 
 /// Like [`modify_workload`], for a host.

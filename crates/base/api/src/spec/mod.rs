@@ -19,6 +19,7 @@ mod runtime;
 mod tests;
 mod validate;
 mod validate_containers;
+mod watch;
 
 pub use container::{Condition, Container, Hook, Resolver, Runtime, Ulimit};
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol};
@@ -31,6 +32,7 @@ pub use network::Destination;
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use runtime::{CapabilityChanges, resource_number, sysctl_has_effect};
 pub use validate::{SpecError, check_env};
+pub use watch::{Action, Reaction, Watch};
 
 use crate::units::{ByteSize, Interval, serde_as_text};
 use clap::ValueEnum;
@@ -98,7 +100,7 @@ pub struct Spec {
     pub update: Option<Update>,
     /// Keeps the recent execution as recordings.
     pub history: Option<History>,
-    /// Defaults for `pollux observe watch` and `check`.
+    /// Makes the cluster observe the workload, and act on what it finds. An empty table runs the detectors.
     pub watch: Option<Watch>,
 }
 
@@ -281,22 +283,4 @@ impl History {
     fn default_interval() -> Interval {
         Interval::millis(600_000)
     }
-}
-
-/// Defaults for the flags of `pollux observe watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub struct Watch {
-    /// The time between two checks. The default is 1s.
-    pub interval: Option<Interval>,
-    /// How long a task may be blocked before it counts as hung. The default is 10s.
-    pub hung: Option<Interval>,
-    /// The pressure stall threshold, 1 to 100 percent. The default is 50. VMs only.
-    pub pressure: Option<u32>,
-    /// Reactions, each `KIND=ACTION`. Under a daemon, an action other than `pause` and `stop` works only for the user who
-    /// has supplied it, on the same machine.
-    pub on: Vec<String>,
-    /// Findings that `watch` and `check` leave out, each `KIND` or `KIND=TEXT`. KIND is a finding's kind or its
-    /// detector. With TEXT, the message or the evidence must contain it.
-    pub ignore: Vec<String>,
 }

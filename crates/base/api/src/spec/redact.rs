@@ -46,7 +46,8 @@ impl Spec {
         if let Some(health) = health {
             redact_health(health);
         }
-        if let Some(Watch { on, interval: _, hung: _, pressure: _, ignore: _ }) = watch {
+        if let Some(Watch { on, programs, interval: _, hung: _, pressure: _, ignore: _ }) = watch {
+            programs.fill(HIDDEN.into());
             for reaction in on {
                 redact_reaction(reaction);
             }
@@ -178,15 +179,15 @@ fn redact_env(env: &mut [String]) {
     }
 }
 
-/// Keeps `KIND=VERB` of `KIND=VERB[:ARGUMENT]`. Only `pollux observe watch` checks that syntax, so an entry may be any text.
-fn redact_reaction(reaction: &mut String) {
-    let (kind, action) = reaction.split_once('=').unwrap_or_default();
-    let is_kind = kind == "any" || pollux_view::is_finding_name(kind);
-    *reaction = match action.split_once(':') {
-        None if is_kind && matches!(action, "pause" | "stop") => return,
-        Some((verb @ ("exec" | "webhook" | "record" | "snapshot"), _)) if is_kind => format!("{kind}={verb}:{HIDDEN}"),
-        _ => HIDDEN.into(),
-    };
+/// Keeps `KIND=VERB` of `KIND=VERB[:ARGUMENT]`.
+fn redact_reaction(text: &mut String) {
+    match text.parse() {
+        Ok(super::Reaction { kind, action }) if action.uses_host() => {
+            *text = format!("{kind}={}:{HIDDEN}", action.verb())
+        }
+        Ok(_) => {}
+        Err(_) => *text = HIDDEN.into(),
+    }
 }
 
 #[cfg(test)]

@@ -97,6 +97,16 @@ impl Spec {
             ensure(is_positive, "watch.interval", "zero", "write a duration such as 1s")?;
             let is_percent = watch.pressure.is_none_or(|percent| (1..=100).contains(&percent));
             ensure(is_percent, "watch.pressure", "not from 1 to 100", "write a percentage")?;
+            let hint = "move a long command to a script";
+            for text in &watch.on {
+                ensure(!text.contains(['\n', '\0']), "watch.on", "an entry has several lines", hint)?;
+                let cause = text.parse::<super::Reaction>().err();
+                ensure(cause.is_none(), "watch.on", cause.unwrap_or_default(), "write one such as deadlock=restart")?;
+            }
+            let is_line = |command: &String| !command.trim().is_empty() && !command.contains(['\n', '\0']);
+            ensure(watch.programs.iter().all(is_line), "watch.programs", "an entry is not one line", hint)?;
+            let cause = format!("it has more than {} entries", super::Watch::MAX_PROGRAMS);
+            ensure(watch.programs.len() <= super::Watch::MAX_PROGRAMS, "watch.programs", cause, "combine some")?;
             for rule in &watch.ignore {
                 let (kind, text) = rule.split_once('=').unzip();
                 let is_valid = pollux_view::is_finding_name(kind.unwrap_or(rule)) && text != Some("");

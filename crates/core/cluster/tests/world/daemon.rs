@@ -240,6 +240,7 @@ impl SimCluster {
         let has_bad_block = directory.disks.values().any(|disk| disk.has_bad_block);
         let disk_fault = (has_bad_block && is_running).then_some(ReplicaFault::DiskDamaged);
         ReplicaReport {
+            observer: None,
             promised_bytes: 0,
             guest_cpu: None,
             record_id: directory.record.as_ref().map(|record| record.requirements.record_id),

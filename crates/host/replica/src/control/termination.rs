@@ -49,8 +49,8 @@ impl Cancellation {
     }
 
     /// Ignores the signals, for work that ends with its process.
-    #[cfg(test)]
-    pub(crate) fn never() -> Self {
+    #[must_use]
+    pub fn never() -> Self {
         let (events, inbox) = inbox();
         Self { events, _inbox: Mutex::new(inbox) }
     }

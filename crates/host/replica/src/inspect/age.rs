@@ -26,6 +26,9 @@ pub(super) struct Age {
     arrivals: VecDeque<(Lsn, HostTime)>,
     position: (Icount, VirtTime),
     moved_at: HostTime,
+    /// A backup's last executed record, and when it got there. Each checkpoint ends with a record of its own.
+    executed: Lsn,
+    executed_at: HostTime,
     /// The last time at which the primary is known to have been in this state.
     current_at: HostTime,
     updated_at: HostTime,
@@ -48,7 +51,10 @@ impl Age {
         while self.arrivals.front().is_some_and(|(lsn, _)| *lsn <= executed) {
             self.arrivals.pop_front();
         }
-        let known_at = if is_log_complete { heard_at } else { self.moved_at };
+        if std::mem::replace(&mut self.executed, executed) != executed {
+            self.executed_at = now;
+        }
+        let known_at = if is_log_complete { heard_at } else { self.moved_at.max(self.executed_at) };
         self.current_at = self.arrivals.front().map_or(known_at, |(_, at)| known_at.min(*at));
     }
 
@@ -61,6 +67,18 @@ impl Age {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checkpoint_of_an_idle_guest_shows_that_it_is_idle() {
+        let mut age = Age::default();
+        for second in 1..=9 {
+            let now = HostTime(second * 1_000_000_000);
+            let progress =
+                BackupProgress { received: Lsn(second), executed: Lsn(second), heard_at: now, is_log_complete: false };
+            age.update(now, (Icount(7), VirtTime(0)), Some(progress));
+        }
+        assert_eq!(age.age_and_idle_ns(), (0, 8_000_000_000));
+    }
 
     #[test]
     fn age_covers_backlog_silence_and_checkpoints() {

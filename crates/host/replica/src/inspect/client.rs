@@ -92,6 +92,15 @@ impl InspectClient {
         self.read_into(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
     }
 
+    /// Returns the [`super::hash_memory`] of [`super::HASHED_BYTES`] at each of up to [`super::MAX_HASHED_ADDRESSES`]
+    /// addresses, or none if a range is not RAM.
+    ///
+    /// Fails as described at [`InspectClient`].
+    pub fn hash(&mut self, seed: u64, addresses: &[u64]) -> Result<Vec<u64>, Error> {
+        let bytes = self.request_bytes(&StreamRequest::Hash { seed, addresses: addresses.into() })?.unwrap_or_default();
+        Ok(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
+    }
+
     /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
     ///
     /// Fails as described at [`InspectClient`].

@@ -110,6 +110,7 @@ impl Workload {
         workload.check_selector(&mut findings);
         workload.check_updates(&mut findings);
         findings.check(workload.map_protection());
+        findings.check(workload.map_watch());
         workload.map_pod(&mut findings);
         workload.map_resources(&mut findings);
         workload.resolve_downward_api(&mut findings);
@@ -269,6 +270,29 @@ impl Workload {
             let parsed = serde_json::from_value(text.into());
             self.native().cpu = parsed.map_err(|error| invalid("cpuModel", error.to_string(), "choose one of them"))?;
         }
+        Ok(())
+    }
+
+    fn map_watch(&mut self) -> Checked<()> {
+        let Some(wanted) = self.set.watch.clone() else { return Ok(()) };
+        let invalid = |key: &str, cause: String, hint| Refusal::new(format!("spec.watch.{key}"), cause, hint);
+        let hint = "write KIND=restart or KIND=webhook:http://…";
+        for text in &wanted.actions {
+            let reaction: spec::Reaction = text.parse().map_err(|cause| invalid("actions", cause, hint))?;
+            if !matches!(reaction.action, spec::Action::Restart | spec::Action::Webhook(_)) {
+                return Err(invalid("actions", format!("a set has no action {}", reaction.action.verb()), hint));
+            }
+        }
+        let parse = |key, text: Option<String>| {
+            text.map(|text| text.parse()).transpose().map_err(|cause| invalid(key, cause, "correct it"))
+        };
+        self.spec.watch = Some(spec::Watch {
+            interval: parse("interval", wanted.interval)?,
+            hung: parse("hung", wanted.hung)?,
+            on: wanted.actions,
+            ignore: wanted.ignore,
+            ..spec::Watch::default()
+        });
         Ok(())
     }
 

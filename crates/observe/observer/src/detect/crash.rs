@@ -43,10 +43,12 @@ impl Detector for Crash {
         let word = |name| kernel.symbol(name).and_then(|at| kernel.read_u64(at));
         let has_panicked = word("panic_cpu").is_some_and(|cpu| cpu & NO_CPU != NO_CPU);
         if has_panicked {
-            let cause =
-                guest_state.view.log.iter().rev().find_map(|line| line.text.strip_prefix("Kernel panic - not syncing"));
-            let message = format!("the kernel has panicked{}", cause.unwrap_or_default());
-            findings.push(Finding::new("panic", message).with_evidence(crash_lines(kernel)).suggest_command("dmesg"));
+            const PREFIX: &str = "Kernel panic - not syncing";
+            let line = guest_state.view.log.iter().rev().find(|line| line.text.starts_with(PREFIX));
+            let message = format!("the kernel has panicked{}", line.map_or("", |line| &line.text[PREFIX.len()..]));
+            // The time tells this panic from that of the previous boot.
+            let finding = Finding::new("panic", message).with_dedup_key(line.map_or(0, |line| line.time_ns));
+            findings.push(finding.with_evidence(crash_lines(kernel)).suggest_command("dmesg"));
         } else if word("tainted_mask").is_some_and(|mask| mask & TAINT_DIE != 0) {
             let message = "the kernel has had an oops; restart the guest soon";
             findings.push(Finding::new("oops", message).with_evidence(crash_lines(kernel)).suggest_command("dmesg"));

@@ -32,6 +32,8 @@ const KPROBE_BUCKETS: u64 = 64;
 pub(super) struct Integrity {
     /// The start address and the reference copy of each section.
     sections: Vec<(u64, Vec<u8>)>,
+    /// The last comparison has found a change, so each check compares, and not only a full one.
+    has_finding: bool,
 }
 
 impl TrendDetector for Integrity {
@@ -44,8 +46,10 @@ impl TrendDetector for Integrity {
         if self.sections.is_empty() && sample.is_full_check && sample.state.is_system_running() {
             let sections = [("_stext", "_etext"), ("__start_rodata", "__end_rodata")];
             self.sections = sections.into_iter().filter_map(|(start, end)| read_section(kernel, start, end)).collect();
-        } else {
-            findings.extend(self.compare(kernel));
+        } else if sample.is_full_check || self.has_finding {
+            let finding = self.compare(kernel);
+            self.has_finding = finding.is_some();
+            findings.extend(finding);
         }
     }
 }

@@ -82,6 +82,8 @@ pub struct Watch {
     growth: growth::Growth,
     /// The entries of `watch.ignore`.
     pub ignored: Vec<String>,
+    /// The [`Watch::service_ports`] of an earlier watch of the same boot. The next check takes them.
+    pub inherited_ports: Vec<u16>,
     /// How far the state of the next check is behind the primary. `None` if the machine is not a replica's.
     pub age_ms: Option<u64>,
     tracked: BTreeMap<FindingKey, TrackedFinding>,
@@ -113,6 +115,7 @@ impl Watch {
             requests: Default::default(),
             growth: Default::default(),
             ignored: Vec::new(),
+            inherited_ports: Vec::new(),
             age_ms: None,
             tracked: BTreeMap::new(),
             expensive_findings: Vec::new(),
@@ -130,6 +133,12 @@ impl Watch {
     /// Returns the reported findings that are not resolved.
     pub fn active(&self) -> impl Iterator<Item = &Finding> {
         self.tracked.values().filter(|tracked| tracked.is_reported).map(|tracked| &tracked.finding)
+    }
+
+    /// Returns the ports whose listener's exit is a finding, in ascending order.
+    #[must_use]
+    pub fn service_ports(&self) -> Vec<u16> {
+        self.services.ports()
     }
 
     /// Runs one check of a VM. Fails, and reports nothing, if no kernel is found or its memory cannot be read
@@ -176,6 +185,7 @@ impl Watch {
 
     /// Runs the detectors that serve every kind of machine.
     fn collect_view_findings(&mut self, view: &GuestView, time_ns: u64) -> Vec<Finding> {
+        self.services.inherit(&core::mem::take(&mut self.inherited_ports), time_ns);
         [
             check_view(view),
             collect("crash", view.icount, |all| self.services.detect(view, time_ns, all)),

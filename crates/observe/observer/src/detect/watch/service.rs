@@ -41,6 +41,8 @@ struct Service {
     last_seen_ns: u64,
     /// Some process had a terminal when the service was last seen.
     had_terminal: bool,
+    /// An earlier observer has seen it as a service.
+    is_inherited: bool,
     /// The process ID and the time of each of the last starts in quick succession.
     starts: VecDeque<(u32, u64)>,
 }
@@ -81,6 +83,24 @@ fn running_services(view: &GuestView) -> BTreeMap<Identity, &Process> {
 }
 
 impl Services {
+    /// Takes over the services that an earlier observer has seen, as if they had listened until now.
+    pub(super) fn inherit(&mut self, ports: &[u16], time_ns: u64) {
+        for port in ports {
+            let process = Process { comm: "the service".into(), ..Process::default() };
+            let service = Service { process, last_seen_ns: time_ns, is_inherited: true, ..Service::default() };
+            self.0.insert(Identity::Port(*port), service);
+        }
+    }
+
+    /// Returns the ports whose loss is a finding.
+    pub(super) fn ports(&self) -> Vec<u16> {
+        let port = |(identity, service): (&Identity, &Service)| match identity {
+            Identity::Port(port) if service.is_established() => Some(*port),
+            _ => None,
+        };
+        self.0.iter().filter_map(port).collect()
+    }
+
     pub(super) fn detect(&mut self, view: &GuestView, time_ns: u64, findings: &mut Vec<Finding>) {
         let since = |ns| time_ns.saturating_sub(ns);
         let has_terminal = view.programs.iter().any(|it| it.process.tty.is_some());
@@ -99,18 +119,22 @@ impl Services {
             let (name, subject) = match identity {
                 Identity::Port(port) => (format!("{} at port {port}", process.comm), (*port).into()),
                 Identity::Command(args) => {
-                    (args.clone(), args.bytes().fold(0u64, |all, byte| all.wrapping_mul(31).wrapping_add(byte.into())))
+                    // The role `read` sees the message, and the arguments may be secret.
+                    (
+                        process.comm.clone(),
+                        args.bytes().fold(0u64, |all, byte| all.wrapping_mul(31).wrapping_add(byte.into())),
+                    )
                 }
             };
-            let was_established = service.last_seen_ns.saturating_sub(service.first_seen_ns) >= ESTABLISHED_NS;
             let timeout_ns = if service.had_terminal && !has_terminal { SHUTDOWN_NS } else { MISSING_NS };
             let finding = if starts.get(LOOP_STARTS - 1).is_some_and(|(_, at)| since(*at) < LOOP_PERIOD_NS) {
                 let evidence =
                     starts.iter().map(|(pid, at)| format!("process {pid} appeared {} s ago", since(*at) / SECOND_NS));
                 Finding::new("restart-loop", format!("{name} has started {LOOP_STARTS} times within a minute"))
                     .with_evidence(evidence.collect())
-            } else if was_established && since(service.last_seen_ns) >= timeout_ns {
-                Finding::new("service-gone", format!("{name} no longer listens")).with_pid(process.pid)
+            } else if service.is_established() && since(service.last_seen_ns) >= timeout_ns {
+                let pid = Some(process.pid.into()).filter(|pid| *pid != 0);
+                Finding::new("service-gone", format!("{name} no longer listens")).with_process(pid)
             } else {
                 continue;
             };
@@ -120,6 +144,10 @@ impl Services {
 }
 
 impl Service {
+    fn is_established(&self) -> bool {
+        self.is_inherited || self.last_seen_ns.saturating_sub(self.first_seen_ns) >= ESTABLISHED_NS
+    }
+
     /// Records that `process` provides the service now.
     fn update(&mut self, process: &Process, time_ns: u64) {
         if (process.pid, process.started_ns) != (self.process.pid, self.process.started_ns) {
