@@ -1,5 +1,6 @@
 //! Draws line charts and bar charts as SVG.
 
+use super::spread::Spread;
 use anyhow::{Result, anyhow};
 use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
@@ -25,11 +26,19 @@ pub struct Line {
     pub is_published: bool,
     /// Points in ascending x order.
     pub points: Vec<(f64, f64)>,
+    /// The x, the lowest and the highest y of each point that has several measurements.
+    ranges: Vec<(f64, f64, f64)>,
 }
 
 impl Line {
     pub fn measured(name: &str, points: Vec<(f64, f64)>) -> Self {
-        Self { name: name.into(), is_published: false, points }
+        Self { name: name.into(), is_published: false, points, ranges: Vec::new() }
+    }
+
+    /// Inserts a point, with a vertical bar for its range.
+    pub fn add(&mut self, x: f64, y: Spread) {
+        self.points.insert(self.points.partition_point(|(other, _)| *other < x), (x, y.median));
+        self.ranges.push((x, y.min, y.max));
     }
 
     pub fn published(name: &str, points: Vec<(f64, f64)>) -> Self {
@@ -58,7 +67,9 @@ fn draw_error(error: impl std::fmt::Display) -> anyhow::Error {
 impl Figure {
     /// Writes the figure to an SVG file.
     pub fn draw(&self, path: &Path) -> Result<()> {
-        let points = || self.lines.iter().flat_map(|line| &line.points);
+        let mut all = Vec::from_iter(self.lines.iter().flat_map(|line| line.points.clone()));
+        all.extend(self.lines.iter().flat_map(|line| &line.ranges).flat_map(|&(x, min, max)| [(x, min), (x, max)]));
+        let points = || all.iter();
         let (low, high) = points().fold((f64::MAX, f64::MIN), |(low, high), (x, _)| (low.min(*x), high.max(*x)));
         let top = points().fold(1.0, |top: f64, (_, y)| top.max(*y)) * 1.08;
         anyhow::ensure!(low <= high, "cannot draw {:?}: no data points", self.title);
@@ -103,6 +114,8 @@ impl Figure {
             } else {
                 let series = LineSeries::new(line.points.iter().copied(), colour.stroke_width(2));
                 chart.draw_series(series).map_err(draw_error)?;
+                let bars = line.ranges.iter().map(|&(x, min, max)| PathElement::new([(x, min), (x, max)], colour));
+                chart.draw_series(bars).map_err(draw_error)?;
                 chart.draw_series(markers).map_err(draw_error)?;
             }
         }
@@ -209,11 +222,8 @@ mod tests {
 
     #[test]
     fn figure_contains_axes_legend_and_series() {
-        let line = |name: &str, is_published| Line {
-            name: name.into(),
-            is_published,
-            points: vec![(1000.0, 4.0), (32000.0, 1.2)],
-        };
+        let line =
+            |name, is_published| Line { is_published, ..Line::measured(name, vec![(1000.0, 4.0), (32000.0, 1.2)]) };
         for is_log_scale in [false, true] {
             let directory = tempfile::tempdir().expect("create a temporary directory");
             let path = directory.path().join("figure.svg");

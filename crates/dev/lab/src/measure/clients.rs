@@ -62,3 +62,48 @@ pub fn postgres(address: SocketAddr) -> Result<Client> {
     let mut connection = crate::postgres::Connection::open(connect(address)?.into_inner())?;
     Ok(Box::new(move || connection.query("select business()").map(drop)))
 }
+
+/// Returns a client that writes one key through etcd's JSON gateway per call.
+pub fn etcd(address: SocketAddr) -> Result<Client> {
+    const BODY: &str = r#"{"key": "aw==", "value": "c2l4dGVlbiBieXRlcy4uLg=="}"#;
+    let request = format!("POST /v3/kv/put HTTP/1.1\r\nHost: guest\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
+    let mut stream = connect(address)?;
+    Ok(Box::new(move || {
+        stream.get_mut().write_all(request.as_bytes())?;
+        let mut line = read_line(&mut stream)?;
+        ensure!(line.ends_with("200 OK"), "unexpected HTTP status {line:?}");
+        let mut len = 0;
+        while !line.is_empty() {
+            line = read_line(&mut stream)?;
+            len = line.strip_prefix("Content-Length: ").map_or(Ok(len), str::parse)?;
+        }
+        Ok(stream.read_exact(&mut vec![0; len])?)
+    }))
+}
+
+/// Returns a client that sets the data of ZooKeeper's root per call. Source: `zookeeper.jute`.
+pub fn zookeeper(address: SocketAddr) -> Result<Client> {
+    const SESSION_TIMEOUT_MS: u32 = 30_000;
+    const SET_DATA: u32 = 5;
+    const ANY_VERSION: i32 = -1;
+    let with_len = |bytes: &[u8]| [&(bytes.len() as u32).to_be_bytes(), bytes].concat();
+    let mut stream = connect(address)?;
+    // A server that is still starting ignores a connection.
+    stream.get_ref().set_read_timeout(Some(Duration::from_secs(10)))?;
+    let mut exchange = move |request: &[u8]| -> Result<Vec<u8>> {
+        stream.get_mut().write_all(&with_len(request))?;
+        let mut len = [0; 4];
+        stream.read_exact(&mut len)?;
+        let mut response = vec![0; u32::from_be_bytes(len) as usize];
+        stream.read_exact(&mut response)?;
+        Ok(response)
+    };
+    exchange(&[&[0; 12][..], &SESSION_TIMEOUT_MS.to_be_bytes(), &[0; 8], &with_len(&[0; 16])].concat())?;
+    let header = [1, SET_DATA].map(u32::to_be_bytes).concat();
+    let request = [header, with_len(b"/"), with_len(b"sixteen bytes..."), ANY_VERSION.to_be_bytes().into()].concat();
+    Ok(Box::new(move || {
+        // The error code follows the numbers of the request and of the transaction.
+        ensure!(exchange(&request)?.get(12..16) == Some(&[0; 4]), "ZooKeeper has refused the write");
+        Ok(())
+    }))
+}

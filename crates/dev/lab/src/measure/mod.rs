@@ -4,6 +4,7 @@
 pub mod chart;
 pub mod clients;
 pub mod load;
+pub mod spread;
 pub mod vm;
 pub mod workload;
 

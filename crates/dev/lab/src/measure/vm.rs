@@ -1,7 +1,7 @@
 //! A Debian VM with services, or a native redis, under measurement. The guest idles at negligible cost between loads,
 //! and its replication strategy can change while it runs.
 
-use super::clients::{self, Stream, TIMEOUT, connect, read_line};
+use super::clients::{self, Client, Stream, TIMEOUT, connect, read_line};
 use super::load::{Load, Sample};
 use super::workload::{self, Side, Workload};
 use crate::process::kill;
@@ -37,6 +37,12 @@ pub enum Guest<'a> {
     Native {
         root: &'a Path,
         cpus: u32,
+    },
+    /// A native workload whose shell script serves on the port of Redis, with a volume at `/data`.
+    Server {
+        root: &'a Path,
+        script: &'a str,
+        client: fn(SocketAddr) -> Result<Client>,
     },
     /// `busy.c`, compiled statically, on the port of Redis.
     Busy {
@@ -121,6 +127,10 @@ impl Vm {
                 args.extend((*cpus > 1).then(|| format!("--parallel-threads={cpus}")));
                 args.extend(["--".into(), program.display().to_string(), PORTS[Service::Redis as usize].to_string()]);
             }
+            Guest::Server { root, script, .. } => {
+                args.extend([format!("--rootfs={}", root.display()), "--volume=data:/data".into()]);
+                args.extend(["--", "/bin/sh", "-c", script].map(String::from));
+            }
             Guest::Native { root, cpus } => {
                 args.extend((*cpus > 1).then(|| format!("--parallel-threads={cpus}")));
                 args.push(format!("--rootfs={}", root.display()));
@@ -132,8 +142,9 @@ impl Vm {
         let vm = Self { workload, addresses, warmed_up: Mutex::default() };
         // Redis is the last service to start.
         let redis = vm.address(Service::Redis);
-        vm.wait_for_status("redis responds", Side::Primary, |_| {
-            clients::redis(redis).and_then(|mut client| client()).is_ok()
+        let open = if let Guest::Server { client, .. } = guest { *client } else { clients::redis };
+        vm.wait_for_status("the service responds", Side::Primary, |_| {
+            open(redis).and_then(|mut client| client()).is_ok()
         })?;
         Ok(vm)
     }

@@ -5,7 +5,8 @@
 //! Markdown page with figures. The command needs root, for the network namespaces of a distant backup.
 //!
 //! Host speed varies from minute to minute, so the baseline and the tested configuration run back to back several
-//! times, and each number is the median of their speed ratios.
+//! times, in both orders. Each number is the median of their speed ratios, and is shown with their range. A *control*
+//! compares the baseline with a second unprotected VM, and so shows the noise.
 
 mod bressoud;
 mod observers;
@@ -15,9 +16,9 @@ mod strategies;
 mod tardigrade;
 mod vmft;
 
-use crate::bench::results::median;
 use crate::link::Link;
 use crate::measure::load::{Load, Sample};
+use crate::measure::spread::Spread;
 use crate::measure::vm::{BackupKind, Guest, Vm};
 use crate::measure::workload::{HOSTS, Side};
 use anyhow::{Context, Result};
@@ -87,12 +88,16 @@ struct ExperimentContext<'a> {
     link: Link,
     /// The unprotected VM that serves as the baseline.
     baseline: Vm,
+    /// Another one like it.
+    control: Vm,
+    /// The root file system of ZooKeeper and etcd, if an experiment needs it.
+    services_root: Option<PathBuf>,
 }
 
 /// Result of running a load on two configurations in alternation.
 struct Comparison {
     /// Speed of the second configuration relative to the first.
-    speed: f64,
+    speed: Spread,
     /// Combined samples of each configuration.
     first: Sample,
     second: Sample,
@@ -110,7 +115,7 @@ impl ExperimentContext<'_> {
 
     /// Returns the duration of one run of a load.
     fn run_duration(&self) -> Duration {
-        Duration::from_millis(if self.args.quick { 200 } else { 400 })
+        Duration::from_millis(if self.args.quick { 200 } else { 600 })
     }
 
     fn compare_alternating(
@@ -122,24 +127,24 @@ impl ExperimentContext<'_> {
         let mut ratios = Vec::new();
         let mut first_total = Sample::default();
         let mut second_total = Sample::default();
-        for _ in 0..if self.args.quick { 1 } else { pairs } {
-            let first_sample = first()?;
-            let second_sample = second()?;
+        for pair in 0..if self.args.quick { 1 } else { pairs } {
+            let (first_sample, second_sample) = if pair % 2 == 0 {
+                (first()?, second()?)
+            } else {
+                let second_sample = second()?;
+                (first()?, second_sample)
+            };
             ratios.push(second_sample.rate() / first_sample.rate());
             first_total.add(first_sample);
             second_total.add(second_sample);
         }
-        Ok(Comparison {
-            speed: median(&ratios).context("nothing was measured")?,
-            first: first_total,
-            second: second_total,
-        })
+        Ok(Comparison { speed: Spread::of(&ratios), first: first_total, second: second_total })
     }
 
     /// Compares a load on `vm` with the baseline.
     fn compare(&self, vm: &Vm, load: Load) -> Result<Comparison> {
         // The overhead of these loads is a few percent, which is below the host's noise.
-        let pairs = if matches!(load, Load::Compile | Load::Compute) { 15 } else { 5 };
+        let pairs = if matches!(load, Load::Compile | Load::Compute) { 8 } else { 6 };
         self.compare_alternating(
             pairs,
             || self.baseline.measure(load, self.run_duration()),
@@ -147,18 +152,9 @@ impl ExperimentContext<'_> {
         )
     }
 
-    /// Compares a load on `vm` with the slower of two unprotected VMs that run the load concurrently. A primary and its
-    /// replaying backup need two CPUs and run at the speed of the slower CPU; that slowdown is not protocol overhead.
-    fn compare_with_neighbour(&self, vm: &Vm, neighbour: &Vm, load: Load) -> Result<Comparison> {
-        let slower = || {
-            std::thread::scope(|scope| {
-                let neighbour_result = scope.spawn(|| neighbour.measure(load, self.run_duration()));
-                let baseline_sample = self.baseline.measure(load, self.run_duration())?;
-                let neighbour_result = neighbour_result.join().ok().context("a load thread panicked")??;
-                Ok(if baseline_sample.rate() < neighbour_result.rate() { baseline_sample } else { neighbour_result })
-            })
-        };
-        self.compare_alternating(5, slower, || vm.measure(load, self.run_duration()))
+    /// Returns the speed of an unprotected VM relative to the baseline, which is 1 but for the noise.
+    fn noise(&self, load: Load) -> Result<Spread> {
+        Ok(self.compare(&self.control, load)?.speed)
     }
 
     /// Returns all points, or only the first and the last in a quick run.
@@ -184,12 +180,17 @@ pub fn run(args: &PapersArgs) -> Result<bool> {
     if cfg!(target_arch = "x86_64") && (papers.contains(&Paper::Tardigrade) || papers.contains(&Paper::Vmft)) {
         redis_root = Some(args.debian.build_rootfs(&["redis-server"], &[])?);
     }
+    let mut services_root = None;
+    if redis_root.is_some() && papers.contains(&Paper::Tardigrade) && !args.quick {
+        services_root = Some(args.debian.build_rootfs(&["etcd-server", "zookeeper"], &[])?);
+    }
     let network = Arc::new(HostNetwork::create("papers", HOSTS)?);
     network.enter(network.hub())?;
     let link = Link::create(network.clone(), Side::Backup.host(), 0)?;
     let started = Instant::now();
     let baseline = Vm::start(&Guest::Debian(&image), BackupKind::None)?;
-    let ctx = ExperimentContext { args, image, redis_root, network, link, baseline };
+    let control = Vm::start(&Guest::Debian(&image), BackupKind::None)?;
+    let ctx = ExperimentContext { args, image, redis_root, network, link, baseline, control, services_root };
     for paper in papers {
         let name = format!("{paper:?}").to_lowercase();
         eprintln!("papers: {name} ({} s)", started.elapsed().as_secs());

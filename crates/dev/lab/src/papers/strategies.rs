@@ -31,7 +31,8 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Strategies side by side", INTRODUCTION);
     page.table("strategy | sorting | redis, 16 clients | latency p50, ms | p99 | p99.9 | held p50, ms | p99");
     let baseline = ctx.baseline.measure(Load::Redis(1), ctx.run_duration() * 5)?;
-    page.row(&format!("no backup | 1 | 1 | {} | – | –", baseline.latency_cells()));
+    let noise = format!("{} | {}", ctx.noise(Load::Compute)?, ctx.noise(Load::Redis(16))?);
+    page.row(&format!("no backup (control) | {noise} | {} | – | –", baseline.latency_cells()));
     let mut backup_cost_rows = Vec::new();
     let mut failover_rows = Vec::new();
     for (name, strategy) in ctx.select_points(&STRATEGIES) {
@@ -40,11 +41,11 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
         let vm = ctx.start_vm(backup)?;
         vm.set_strategy(strategy)?;
         let sixteen_clients = ctx.compare(&vm, Load::Redis(16))?;
-        let one_client = ctx.compare(&vm, Load::Redis(1))?.second;
+        let one_client = vm.measure(Load::Redis(1), ctx.run_duration() * 5)?;
         let sorting = ctx.compare(&vm, Load::Compute)?.speed;
         let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.outputs.hold);
         page.row(&format!(
-            "{name} | {sorting:.2} | {:.2} | {} | {p50:.2} | {p99:.2}",
+            "{name} | {sorting} | {} | {} | {p50:.2} | {p99:.2}",
             sixteen_clients.speed,
             one_client.latency_cells()
         ));

@@ -5,20 +5,34 @@
 use super::ExperimentContext;
 use super::page::Page;
 use crate::measure::chart::{Figure, Line};
-use crate::measure::clients::{connect, read_line};
-use crate::measure::load::{Load, Sample};
+use crate::measure::clients::{self, connect, read_line};
+use crate::measure::load::{Load, Sample, run_clients};
+use crate::measure::spread::Spread;
 use crate::measure::vm::{BackupKind, Guest, Service, StrategyChoice, Vm};
 use crate::process::output_of;
 use anyhow::Result;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-const INTRODUCTION: &str = "The paper found that a full VM is a poor unit of replication: background activity \
-     enlarges the checkpoints, and clients wait for them. Tardigrade therefore runs the service alone on a library \
-     OS. This page measures one redis client against a VM, a VM with a lowest-priority job that repeatedly modifies \
-     16 MiB, and an x86-64 native workload. With two CPUs, that is the paper's design. The paper used other services, \
-     so its numbers are not comparable.";
+const INTRODUCTION: &str = "**The paper's claim:** a full VM is a poor unit for checkpoints, because background \
+     processes enlarge them and clients wait for them. A service alone on a library OS has no such processes, and \
+     keeps its latency low. **We reproduce that.**\n\n## A background process\n\nOne client uses redis in a VM. The \
+     *job* has the lowest priority, and repeatedly modifies 16 MiB. It also delays redis without a backup, so the rows \
+     without one are the controls.";
+
+const SERVICES_SECTION: &str = "## ZooKeeper and etcd\n\nThe paper measured a coordination service and a metadata \
+     service, which these two stand in for. Each runs as a native workload with a volume. One client writes 16 bytes, \
+     and waits until they are durable. The paper's hardware and its figures are not comparable.\n\nThe rows of a service \
+     are measured in this order, and Java may still be compiling during the first. That is the likely cause if \
+     ZooKeeper's tail is longer without a backup.";
+
+const LATENCY_COLUMNS: &str = "latency p50, ms | p99 | p99.9 | to the backup, Mbit/s";
+const ETCD: &str = "exec etcd --data-dir /data/etcd --log-level error --listen-client-urls http://0.0.0.0:6379 \
+     --advertise-client-urls http://0.0.0.0:6379";
+const ZOOKEEPER: &str = "exec /usr/lib/jvm/default-java/bin/java -Xmx256m -Dzookeeper.admin.enableServer=false -cp /usr/share/java/zookeeper.jar \
+     org.apache.zookeeper.server.ZooKeeperServerMain 6379 /data";
 
 const DIRTYING_SECTION: &str = "## Changes of memory\n\nA server with two CPUs responds at once to one client, while \
      another thread overwrites memory with random data. As in the paper, checkpoints grow with that rate, and the \
@@ -27,16 +41,20 @@ const FAILOVER_SECTION: &str = "## Failover\n\nThe primary of that server is kil
      to notice. Times are in ms.";
 const CHOICE_SECTION: &str = "## One CPU or two\n\nThe paper has no such experiment. The same server computes before \
      each response. The table shows its requests per second with two CPUs and `remus`, divided by those with one CPU \
-     and `lockstep`.";
+     and `lockstep`. The ratio can exceed 2 for long requests, because `lockstep` then adds a \
+     [counter](../native.md#preemption) to this server's very short loop.";
 
 const SINGLE_CLIENT_LOAD: Load = Load::Redis(1);
 const DIRTY_RATES_MB_PER_S: [u32; 5] = [0, 10, 25, 50, 100];
-const WORK_US: [u32; 7] = [10, 30, 100, 300, 1000, 3000, 10_000];
+const WORK_US: [u32; 5] = [10, 100, 300, 1000, 10_000];
 const CLIENTS: [usize; 3] = [1, 4, 32];
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("A service on a library OS: Lorch et al. 2015", INTRODUCTION);
     compare_with_vm(ctx, &mut page)?;
+    if let Some(root) = &ctx.services_root {
+        measure_services(ctx, &mut page, root)?;
+    }
     if ctx.redis_root.is_some() {
         let directory = tempfile::tempdir()?;
         let program = compile_server(directory.path())?;
@@ -78,8 +96,37 @@ fn latency_figure(title: &'static str, lines: Vec<Line>) -> Figure {
     Figure { title, axes: ["N, where one request in N takes longer", "ms"], is_log_scale: true, lines }
 }
 
-fn measure_latency(ctx: &ExperimentContext<'_>, vm: &Vm) -> Result<Sample> {
-    vm.measure(SINGLE_CLIENT_LOAD, ctx.run_duration() * if ctx.args.quick { 1 } else { 6 })
+/// The latencies of several runs.
+struct Latencies {
+    all: Sample,
+    medians_ms: Spread,
+}
+
+impl Latencies {
+    fn measure(ctx: &ExperimentContext<'_>, run: impl Fn(Duration) -> Result<Sample>) -> Result<Self> {
+        let mut all = Sample::default();
+        let mut medians_ms = Vec::new();
+        for _ in 0..if ctx.args.quick { 1 } else { 4 } {
+            let sample = run(ctx.run_duration() * 2)?;
+            medians_ms.push(sample.latency_ms(50.0));
+            all.add(sample);
+        }
+        Ok(Self { all, medians_ms: Spread::of(&medians_ms) })
+    }
+
+    fn of_redis(ctx: &ExperimentContext<'_>, vm: &Vm) -> Result<Self> {
+        Self::measure(ctx, |time| vm.measure(SINGLE_CLIENT_LOAD, time))
+    }
+
+    fn cells(&self) -> String {
+        format!("{} | {:.2} | {:.2}", self.medians_ms, self.all.latency_ms(99.0), self.all.latency_ms(99.9))
+    }
+
+    /// Adds a row with [`LATENCY_COLUMNS`], and returns the line for the figure.
+    fn show(&self, page: &mut Page, name: &str) -> Line {
+        page.row(&format!("{name} | {} | {:.1}", self.cells(), self.all.sent_mbit_per_s()));
+        latency_line(name, &self.all)
+    }
 }
 
 fn vary_dirty_rate(ctx: &ExperimentContext<'_>, page: &mut Page, program: &Path) -> Result<()> {
@@ -89,11 +136,12 @@ fn vary_dirty_rate(ctx: &ExperimentContext<'_>, page: &mut Page, program: &Path)
     let mut lines = Vec::new();
     for rate in ctx.select_points(&DIRTY_RATES_MB_PER_S) {
         configure(&server, &format!("dirty {rate}"))?;
-        let sample = measure_latency(ctx, &server)?;
+        let latencies = Latencies::of_redis(ctx, &server)?;
+        let sample = &latencies.all;
         let per_s = sample.checkpoints as f64 / sample.seconds;
         let kib = sample.sent_bytes as f64 / sample.checkpoints as f64 / 1024.0;
-        page.row(&format!("{rate} | {} | {per_s:.0} | {kib:.1}", sample.latency_cells()));
-        lines.push(latency_line(&format!("{rate} MB/s"), &sample));
+        page.row(&format!("{rate} | {} | {per_s:.0} | {kib:.1}", latencies.cells()));
+        lines.push(latency_line(&format!("{rate} MB/s"), sample));
     }
     page.figure("tardigrade-dirtying", latency_figure("Latency while memory is overwritten", lines));
     Ok(())
@@ -123,9 +171,9 @@ fn compare_with_lockstep(ctx: &ExperimentContext<'_>, page: &mut Page, program: 
         }
         for (clients, line) in CLIENTS.into_iter().zip(&mut lines) {
             let measure = |server: &Vm| server.measure(Load::Redis(clients), ctx.run_duration());
-            let speed = ctx.compare_alternating(3, || measure(&lockstep), || measure(&remus))?.speed;
-            row += &format!(" | {speed:.2}");
-            line.points.push((work_ms, speed));
+            let speed = ctx.compare_alternating(4, || measure(&lockstep), || measure(&remus))?.speed;
+            row += &format!(" | {speed}");
+            line.add(work_ms, speed);
         }
         page.row(&row);
     }
@@ -137,34 +185,55 @@ fn compare_with_lockstep(ctx: &ExperimentContext<'_>, page: &mut Page, program: 
     Ok(())
 }
 
-fn compare_with_vm(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
-    page.table("redis | latency p50, ms | p99 | p99.9 | to the backup, Mbit/s");
-    let mut lines = Vec::new();
-    let mut measure = |name: &str, vm: &Vm| -> Result<()> {
-        let sample = measure_latency(ctx, vm)?;
-        page.row(&format!("{name} | {} | {:.1}", sample.latency_cells(), sample.sent_mbit_per_s()));
-        lines.push(latency_line(name, &sample));
-        Ok(())
-    };
-    measure("VM, no backup", &ctx.baseline)?;
-    let vm = ctx.start_vm(BackupKind::Local)?;
-    measure("VM, lockstep", &vm)?;
-    vm.set_strategy(StrategyChoice::Checkpoints(50))?;
-    measure("VM, checkpoints", &vm)?;
+/// Starts the background job, which runs until the VM is dropped.
+fn start_job(vm: &Vm) -> Result<clients::Stream> {
     let mut job = vm.send_to_agent("dirty 4096")?;
     vm.run_shell("busybox renice 19 $(pgrep -x agent) > /dev/null")?;
     job.get_mut().write_all(b".")?;
-    measure("VM with the job, checkpoints", &vm)?;
-    drop(vm);
+    Ok(job)
+}
+
+fn compare_with_vm(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
+    page.table(&format!("redis | {LATENCY_COLUMNS}"));
+    let mut lines = Vec::new();
+    for (name, backup) in [("no backup", BackupKind::None), ("remus", BackupKind::Local)] {
+        let vm = ctx.start_vm(backup)?;
+        if vm.workload.is_protected() {
+            vm.set_strategy(StrategyChoice::Remus(50))?;
+        }
+        lines.push(Latencies::of_redis(ctx, &vm)?.show(page, &format!("VM, {name}")));
+        let _job = start_job(&vm)?;
+        lines.push(Latencies::of_redis(ctx, &vm)?.show(page, &format!("VM and job, {name}")));
+    }
     if let Some(root) = &ctx.redis_root {
-        for (name, cpus, backup) in [
-            ("native, no backup", 1, BackupKind::None),
-            ("native, lockstep", 1, BackupKind::Local),
-            ("native, 2 CPUs, remus", 2, BackupKind::Local),
-        ] {
-            measure(name, &Vm::start(&Guest::Native { root, cpus }, backup)?)?;
+        let guest = Guest::Native { root, cpus: 1 };
+        lines.push(Latencies::of_redis(ctx, &Vm::start(&guest, BackupKind::None)?)?.show(page, "native, no backup"));
+        let vm = Vm::start(&guest, BackupKind::Local)?;
+        vm.set_strategy(StrategyChoice::Remus(50))?;
+        lines.push(Latencies::of_redis(ctx, &vm)?.show(page, "native, remus"));
+    }
+    page.figure("tardigrade", latency_figure("Latency of redis beside a background job", lines));
+    Ok(())
+}
+
+fn measure_services(ctx: &ExperimentContext<'_>, page: &mut Page, root: &Path) -> Result<()> {
+    page.paragraph(SERVICES_SECTION);
+    page.table(&format!("service | {LATENCY_COLUMNS}"));
+    let mut lines = Vec::new();
+    for (service, script, client) in
+        [("ZooKeeper", ZOOKEEPER, clients::zookeeper as fn(_) -> _), ("etcd", ETCD, clients::etcd)]
+    {
+        let mut vm = Vm::start(&Guest::Server { root, script, client }, BackupKind::None)?;
+        let run = |vm: &Vm, time| vm.with_backup_stats(|| run_clients(client, vm.address(Service::Redis), 1, time));
+        // Java compiles the code that is hot.
+        run(&vm, ctx.run_duration() * 10)?;
+        lines.push(Latencies::measure(ctx, |time| run(&vm, time))?.show(page, &format!("{service}, no backup")));
+        vm.workload.set_protected(true)?;
+        for (name, strategy) in [("remus", StrategyChoice::Remus(50)), ("lockstep", StrategyChoice::Lockstep)] {
+            vm.set_strategy(strategy)?;
+            lines.push(Latencies::measure(ctx, |time| run(&vm, time))?.show(page, &format!("{service}, {name}")));
         }
     }
-    page.figure("tardigrade", latency_figure("Redis client latency", lines));
+    page.figure("tardigrade-services", latency_figure("Latency of a durable write", lines));
     Ok(())
 }

@@ -6,6 +6,7 @@ use super::tardigrade::{compile_server, configure};
 use super::{Comparison, ExperimentContext};
 use crate::measure::chart::{Figure, Line};
 use crate::measure::load::{Load, Sample};
+use crate::measure::spread::Spread;
 use crate::measure::vm::{BackupKind, Guest, Vm};
 use anyhow::Result;
 use std::path::Path;
@@ -28,9 +29,14 @@ const LINKS: [(u32, Option<[[f64; 2]; 2]>); 4] = [
     (10_000, Some([[860.0, 990.0], [935.0, 60.0]])),
 ];
 
-const PROGRAM_COLUMNS: &str = "load | speed | log, Mbit/s | published | speed | log, Mbit/s";
+const PROGRAM_COLUMNS: &str = "load | control | speed | log, Mbit/s | published | speed | log, Mbit/s";
 
-const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed of each load relative to an \
+/// The paper's unprotected VM was limited by its NIC.
+const PUBLISHED_UNPROTECTED_MBIT_PER_S: f64 = 940.0;
+
+const INTRODUCTION: &str = "**The paper's claim:** replaying a VM on a backup slows real applications by less than 10%, \
+     and needs less than 20 Mbit/s. **We reproduce that for computations, and not for busy servers and streams**, whose \
+     clients, gateway and backup share the processors here.\n\nThe backup replays the VM. The table shows the speed of each load relative to an \
      unprotected VM, and its log bandwidth. *Published* was measured on two hosts with 8 cores at 2.8 GHz, with \
      clients on a third. Here all processes share one machine and one disk, so the backup competes for CPU time with \
      busy clients and the gateway.";
@@ -38,9 +44,10 @@ const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed
 const NATIVE_SECTION: &str = "## Native workloads\n\nThe same figures for native workloads, relative to one without a \
      backup.";
 
-const NETWORK_SECTION: &str = "## One TCP stream\n\nRates in Mbit/s. The log passes through a token bucket filter. \
+const NETWORK_SECTION: &str = "## One TCP stream\n\nRates are in Mbit/s. The log passes through a token bucket filter. \
      The log contains all received data, but only the acknowledgements of transmitted data. The paper's unprotected \
-     VM reached 940 in both directions, the limit of its NIC.";
+     VM reached 940 in both directions, the limit of its NIC, and ours has no such limit. The plot therefore compares \
+     each stream with that of its own unprotected VM.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Lockstep: Scales et al. 2010", INTRODUCTION);
@@ -57,19 +64,19 @@ fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> 
     page.table(PROGRAM_COLUMNS);
     measure_idle(ctx, page, &vm)?;
     for (load, name, published) in ctx.select_points(&LOADS) {
-        let comparison = if matches!(load, Load::Postgres(_)) {
-            let run_on_both_vms = |command| [&ctx.baseline, &vm].iter().try_for_each(|vm| vm.run_shell(command));
-            run_on_both_vms("/papers/database")?;
+        let [control, comparison] = if matches!(load, Load::Postgres(_)) {
+            let run_on_all_vms =
+                |command| [&ctx.baseline, &ctx.control, &vm].iter().try_for_each(|vm| vm.run_shell(command));
+            run_on_all_vms("/papers/database")?;
             // Run longer, because a connection's first transactions include query planning.
-            let time = ctx.run_duration() * 4;
-            let comparison =
-                ctx.compare_alternating(5, || ctx.baseline.measure(load, time), || vm.measure(load, time))?;
-            run_on_both_vms("pkill -KILL postgres; rm -r /papers/data /run/postgresql; sync")?;
-            comparison
+            let comparisons =
+                [compare_long(ctx, &ctx.baseline, &ctx.control, load)?, compare_long(ctx, &ctx.baseline, &vm, load)?];
+            run_on_all_vms("pkill -KILL postgres; rm -r /papers/data /run/postgresql; sync")?;
+            comparisons
         } else {
-            ctx.compare(&vm, load)?
+            [ctx.compare(&ctx.control, load)?, ctx.compare(&vm, load)?]
         };
-        add_row(page, name, &comparison, published);
+        add_row(page, name, control.speed, &comparison, published);
     }
     Ok(())
 }
@@ -77,28 +84,35 @@ fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> 
 fn measure_native_programs(ctx: &ExperimentContext<'_>, page: &mut Page, redis_root: &Path) -> Result<()> {
     page.paragraph(NATIVE_SECTION);
     page.table(PROGRAM_COLUMNS);
-    let compare = |alone: &Vm, protected: &Vm, load| {
-        let time = ctx.run_duration() * 4;
-        ctx.compare_alternating(9, || alone.measure(load, time), || protected.measure(load, time))
-    };
 
-    let redis = Guest::Native { root: redis_root, cpus: 1 };
-    let alone = Vm::start(&redis, BackupKind::None)?;
-    let protected = Vm::start(&redis, BackupKind::Local)?;
-    measure_idle(ctx, page, &protected)?;
-    add_row(page, "redis, 16 clients", &compare(&alone, &protected, Load::Redis(16))?, DVD_STORE);
-    drop(alone);
-    drop(protected);
+    let start_three = |guest: &Guest<'_>| -> Result<[Vm; 3]> {
+        Ok([
+            Vm::start(guest, BackupKind::None)?,
+            Vm::start(guest, BackupKind::None)?,
+            Vm::start(guest, BackupKind::Local)?,
+        ])
+    };
+    let measure = |page: &mut Page, [alone, control, protected]: [Vm; 3], load, name, published| -> Result<()> {
+        let noise = compare_long(ctx, &alone, &control, load)?.speed;
+        add_row(page, name, noise, &compare_long(ctx, &alone, &protected, load)?, published);
+        Ok(())
+    };
+    let redis = start_three(&Guest::Native { root: redis_root, cpus: 1 })?;
+    measure_idle(ctx, page, &redis[2])?;
+    measure(page, redis, Load::Redis(16), "redis, 16 clients", DVD_STORE)?;
 
     let directory = tempfile::tempdir()?;
     let program = compile_server(directory.path())?;
-    let busy = Guest::Busy { program: &program, cpus: 1 };
-    let alone = Vm::start(&busy, BackupKind::None)?;
-    let protected = Vm::start(&busy, BackupKind::Local)?;
-    configure(&alone, "work 2000")?;
-    configure(&protected, "work 2000")?;
-    add_row(page, "requests that compute for 2 ms, 4 clients", &compare(&alone, &protected, Load::Redis(4))?, SPECJBB);
-    Ok(())
+    let busy = start_three(&Guest::Busy { program: &program, cpus: 1 })?;
+    for server in &busy {
+        configure(server, "work 2000")?;
+    }
+    measure(page, busy, Load::Redis(4), "requests that compute for 2 ms, 4 clients", SPECJBB)
+}
+
+fn compare_long(ctx: &ExperimentContext<'_>, first: &Vm, second: &Vm, load: Load) -> Result<Comparison> {
+    let time = ctx.run_duration() * 2;
+    ctx.compare_alternating(6, || first.measure(load, time), || second.measure(load, time))
 }
 
 fn measure_idle(ctx: &ExperimentContext<'_>, page: &mut Page, vm: &Vm) -> Result<()> {
@@ -108,43 +122,50 @@ fn measure_idle(ctx: &ExperimentContext<'_>, page: &mut Page, vm: &Vm) -> Result
         std::thread::sleep(time);
         Ok(Sample { seconds: time.as_secs_f64(), ..Sample::default() })
     })?;
-    page.row(&format!("idle | – | {:.2} | idle | – | 0.5 to 1.5", idle.sent_mbit_per_s()));
+    page.row(&format!("idle | – | – | {:.2} | idle | – | 0.5 to 1.5", idle.sent_mbit_per_s()));
     Ok(())
 }
 
-fn add_row(page: &mut Page, name: &str, comparison: &Comparison, published: &str) {
-    page.row(&format!("{name} | {:.2} | {:.2} | {published}", comparison.speed, comparison.second.sent_mbit_per_s()));
+fn add_row(page: &mut Page, name: &str, control: Spread, comparison: &Comparison, published: &str) {
+    page.row(&format!(
+        "{name} | {control} | {} | {:.2} | {published}",
+        comparison.speed,
+        comparison.second.sent_mbit_per_s()
+    ));
 }
 
 fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
     let vm = ctx.start_distant_vm()?;
     page.paragraph(NETWORK_SECTION);
-    page.table("the guest | log link | unprotected | protected | log | published, protected | log");
+    page.table("the guest | log link | unprotected | protected | ratio | log | published, ratio | log");
     let mut lines = Vec::new();
     for (index, (load, direction)) in
         [(Load::Receive, "receives"), (Load::Transmit, "transmits")].into_iter().enumerate()
     {
         let mut direction_lines =
             [Line::measured(direction, Vec::new()), Line::published(&format!("{direction}, 2010"), Vec::new())];
+        page.row(&format!("{direction} | control | – | – | {} | – | – | –", ctx.noise(load)?));
         for (bandwidth, published) in ctx.select_points(&LINKS) {
             ctx.link.set_bandwidth(Some(bandwidth))?;
             let comparison = ctx.compare(&vm, load)?;
             let link_mbit_per_s = f64::from(bandwidth);
             let published = published.map(|published| published[index]);
+            let published = published.map(|[protected, log]| [protected / PUBLISHED_UNPROTECTED_MBIT_PER_S, log]);
+            let ratio = comparison.speed;
             let unprotected = comparison.first.rate();
             let protected = comparison.second.rate();
             let log = comparison.second.sent_mbit_per_s();
-            let cells = published.map_or("– | –".into(), |[protected, log]| format!("{protected} | {log}"));
+            let cells = published.map_or("– | –".into(), |[ratio, log]| format!("{ratio:.2} | {log}"));
             page.row(&format!(
-                "{direction} | {link_mbit_per_s:.0} | {unprotected:.0} | {protected:.0} | {log:.0} | {cells}"
+                "{direction} | {link_mbit_per_s:.0} | {unprotected:.0} | {protected:.0} | {ratio} | {log:.0} | {cells}"
             ));
-            direction_lines[0].points.push((link_mbit_per_s, protected));
-            direction_lines[1].points.extend(published.map(|[protected, _]| (link_mbit_per_s, protected)));
+            direction_lines[0].add(link_mbit_per_s, ratio);
+            direction_lines[1].points.extend(published.map(|[ratio, _]| (link_mbit_per_s, ratio)));
         }
         lines.extend(direction_lines);
     }
     ctx.link.set_bandwidth(None)?;
-    let axes = ["log link, Mbit/s", "stream, Mbit/s"];
+    let axes = ["log link, Mbit/s", "stream, unprotected = 1"];
     page.figure("vmft", Figure { title: "One TCP stream of a VM in lockstep", axes, is_log_scale: true, lines });
     Ok(())
 }
