@@ -15,9 +15,8 @@ use crate::state::SharedState;
 use crate::store::events;
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, Store};
-use anyhow::anyhow;
 use pollux_api::spec::{Action, Watch};
-use pollux_api::{DaemonClient, Error, ErrorCode, ReplicaRequest, Route, Side, WorkloadClient, describe};
+use pollux_api::{DaemonClient, Error, ErrorCode, ReplicaRequest, Route, Side, WorkloadClient};
 use pollux_cluster::{
     DesiredState, Event, EventKind, FindingId, Observation, ObserverDuty, ObserverReport, OpenFinding, Opening,
     OperationNumber, RecordId, WorkloadName,
@@ -27,6 +26,7 @@ use pollux_diagnose::{
     actions_for,
 };
 use pollux_io::rate::TokenBucket;
+use pollux_replica::ErrorExt;
 use pollux_replica::control::termination::Cancellation;
 use pollux_replica::history::snapshot::SnapshotOptions;
 use std::collections::BTreeMap;
@@ -113,7 +113,7 @@ impl ObserverHandle {
         let own_stop = stop.clone();
         let thread = std::thread::Builder::new().name("observer".into()).spawn(move || {
             if let Err(error) = observer.run(&own_stop) {
-                observer.publish(ObserverReport { is_observing: false, warning: Some(describe(&error)) });
+                observer.publish(ObserverReport { is_observing: false, warning: Some(error.message) });
                 // The reconcile loop starts the next one when this thread has ended.
                 let _ = own_stop.wait(FAILURE_TOLERANCE);
             }
@@ -192,7 +192,7 @@ impl<S: Store> ActionGuard<S> {
 impl<S: Store> ActionHooks for ActionGuard<S> {
     fn may_run(&mut self, kind: &str, action: &Action) -> bool {
         if !Consent::read(&self.host.dir).allows_action(action) {
-            self.handle_failure(kind, action, anyhow!("{} does not allow it", self.host.dir.consent_path().display()));
+            self.handle_failure(kind, action, &format!("{} does not allow it", self.host.dir.consent_path().display()));
             return false;
         }
         if action.uses_host() {
@@ -209,14 +209,14 @@ impl<S: Store> ActionHooks for ActionGuard<S> {
                 true
             }
             Err(error) => {
-                self.handle_failure(kind, action, error.into());
+                self.handle_failure(kind, action, &error.message);
                 false
             }
         }
     }
 
-    fn handle_failure(&mut self, kind: &str, action: &Action, error: anyhow::Error) {
-        self.log(&action_failure(&self.host.config, &self.assignment.name, kind, action.verb(), &describe(&error)));
+    fn handle_failure(&mut self, kind: &str, action: &Action, cause: &str) {
+        self.log(&action_failure(&self.host.config, &self.assignment.name, kind, action.verb(), cause));
     }
 }
 
@@ -235,15 +235,14 @@ fn request_checkpoints(primary: &WorkloadClient, stop: &StopSignal) {
 }
 
 impl<S: Store> Observer<S> {
-    fn run(&mut self, stop: &StopSignal) -> anyhow::Result<()> {
+    fn run(&mut self, stop: &StopSignal) -> Result<(), Error> {
         let replica = WorkloadClient::for_socket(self.host.dir.replica(&self.assignment.name).socket());
         let mut actions = self.start_actions(&replica)?;
         let watcher = Watcher::start(&replica, self.plan())?;
         if self.assignment.duty == ObserverDuty::Assist {
             let stop = stop.clone();
-            std::thread::Builder::new()
-                .name("checkpoints".into())
-                .spawn(move || request_checkpoints(&replica, &stop))?;
+            let thread = std::thread::Builder::new().name("checkpoints".into());
+            thread.spawn(move || request_checkpoints(&replica, &stop)).map_err(|error| Error::from_chain(&error))?;
         }
         loop {
             match watcher.receive(POLL_INTERVAL) {
@@ -282,7 +281,7 @@ impl<S: Store> Observer<S> {
         WatchPlan { settings, is_periodic: self.assignment.duty == ObserverDuty::Everything, service_ports }
     }
 
-    fn start_actions(&self, replica: &WorkloadClient) -> anyhow::Result<ActionRunner> {
+    fn start_actions(&self, replica: &WorkloadClient) -> Result<ActionRunner, Error> {
         let host = self.host.clone();
         let spec = replica.spec()?;
         let route = Route::Daemon(DaemonClient::local(host.dir.path()));
@@ -295,7 +294,8 @@ impl<S: Store> Observer<S> {
             snapshot: SnapshotOptions { listen, policy: host.dir.auth_policy(), bandwidth: None },
             cancel: Arc::new(Cancellation::never()),
         };
-        Ok(ActionRunner::spawn(target, ActionGuard { host, assignment: self.assignment.clone() })?)
+        let guard = ActionGuard { host, assignment: self.assignment.clone() };
+        ActionRunner::spawn(target, guard).map_err(|error| Error::from_chain(&error))
     }
 
     fn handle_event(&mut self, source: Source, event: WatchEvent) {

@@ -3,7 +3,7 @@
 use crate::detector::Report;
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::spec::{Action, Reaction, Spec};
-use pollux_api::{Interval, ReplicaRequest, WorkloadClient};
+use pollux_api::{Interval, ReplicaRequest, WorkloadClient, describe};
 use pollux_io::rate::TokenBucket;
 use pollux_observer::detect::STALE_VIEW;
 use pollux_replica::control::termination::Cancellation;
@@ -63,7 +63,7 @@ pub struct ActionTarget {
 pub trait ActionHooks: Send + 'static {
     /// Is asked just before each action, which may have waited long.
     fn may_run(&mut self, kind: &str, action: &Action) -> bool;
-    fn handle_failure(&mut self, kind: &str, action: &Action, error: anyhow::Error);
+    fn handle_failure(&mut self, kind: &str, action: &Action, cause: &str);
 }
 
 impl ActionTarget {
@@ -102,7 +102,7 @@ impl ActionRunner {
                     }
                     match run_action(action, &target, &report) {
                         Ok(()) => tracing::info!(kind = report.kind(), action = action.verb(), "done"),
-                        Err(error) => hooks.handle_failure(report.kind(), action, error),
+                        Err(error) => hooks.handle_failure(report.kind(), action, &describe(&error)),
                     }
                 }
             }

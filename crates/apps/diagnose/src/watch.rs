@@ -12,7 +12,7 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use pollux_api::allowlist::{Allowlist, AllowlistFile, Entry};
 use pollux_api::spec::{self, Action, Reaction};
-use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Side, WorkloadClient, describe};
+use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Side, WorkloadClient};
 use pollux_replica::control::termination::Cancellation;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -54,8 +54,8 @@ impl ActionHooks for Terminal {
         true
     }
 
-    fn handle_failure(&mut self, kind: &str, action: &Action, error: anyhow::Error) {
-        tracing::error!(kind, %action, "{}", describe(&error));
+    fn handle_failure(&mut self, kind: &str, action: &Action, cause: &str) {
+        tracing::error!(kind, %action, "{cause}");
     }
 }
 

@@ -11,8 +11,8 @@
 
 use crate::detector::{Check, Detector, DetectorSettings};
 use crate::program;
-use anyhow::Result;
 use pollux_api::{Connection, Error, ReplicaRequest, WorkloadClient, spec};
+use pollux_replica::ErrorExt;
 use pollux_replica::inspect::InspectClient;
 use std::fmt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -103,13 +103,13 @@ impl Drop for Watcher {
     }
 }
 
-fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
-    std::thread::Builder::new().name(name.into()).spawn(work).map(drop)
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    std::thread::Builder::new().name(name.into()).spawn(work).map(drop).map_err(|error| Error::from_chain(&error))
 }
 
 impl Watcher {
     /// Fails if the replica cannot be reached now, or if a thread cannot be started.
-    pub fn start(workload: &WorkloadClient, plan: WatchPlan) -> Result<Self> {
+    pub fn start(workload: &WorkloadClient, plan: WatchPlan) -> Result<Self, Error> {
         let (event_sender, events) = sync_channel(MAX_QUEUED_EVENTS);
         let watcher = Self { events, stop: StopSignal::default() };
         let (session_sender, sessions) = sync_channel(0);
