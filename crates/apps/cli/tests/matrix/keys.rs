@@ -445,6 +445,7 @@ fn keys_of(prefix: &str, value: &Value) -> Vec<String> {
 fn every_key_has_a_row() {
     let hook = json!({ "command": [""], "sleep": "1s" });
     let health = json!({ "headers": [""], "tls": true });
+    let watch = json!({ "programs": [""] });
     let machines = [
         json!({ "riscv": { "disk": [{ "path": "" }] } }),
         json!({ "native": {
@@ -461,7 +462,7 @@ fn every_key_has_a_row() {
         } }),
     ];
     let keys = machines.into_iter().flat_map(|machine| {
-        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": health, "update": {} });
+        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": watch, "health": health, "update": {} });
         keys_of("", &json!(serde_json::from_value::<Spec>(spec).expect("load the specification")))
     });
     assert_eq!(keys.collect::<BTreeSet<_>>(), ROWS.iter().map(|row| row.0.to_owned()).collect());
