@@ -1,5 +1,5 @@
-/* Tests the API of orbit.h in a guest: `check`, `check instants`, `check speed`, and `check outlive`, which waits
- * for a host to fail. */
+/* Tests the API of orbit.h in a guest: `check`, `check instants`, `check large FILE`, `check speed`, and
+ * `check outlive`, which waits for a host to fail. */
 #include "orbit.h"
 
 #include <assert.h>
@@ -9,6 +9,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/reboot.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -139,6 +140,92 @@ static void calls_wait_in_line_and_are_skipped_and_cancelled(struct orbit *besid
     orbit_wait(second);
 }
 
+enum { LARGE_BYTES = 32 << 20, LARGE_PAGES = LARGE_BYTES / 4096 };
+
+/* The same bytes in each kind of memory, of which a task checks every `stride`th page. */
+struct large {
+    unsigned char *private, *shared, *discarded;
+    int file;
+    size_t stride;
+    unsigned char value;
+};
+
+static uint64_t count_wrong_pages(const void *argument)
+{
+    const struct large *large = argument;
+    uint64_t wrong = 0;
+    assert(!madvise(large->discarded, 1 << 20, MADV_DONTNEED));
+    assert(pwrite(large->file, "", 1, 4096 + 1) == 1);
+    for (size_t at = 0; at < LARGE_BYTES; at += 4096 * large->stride) {
+        unsigned char byte;
+        assert(pread(large->file, &byte, 1, (off_t)at) == 1);
+        large->private[at + 1]++;
+        large->shared[at + 1]++;
+        wrong += byte != large->value || large->private[at] != large->value || large->shared[at] != large->value;
+    }
+    /* What the task has changed must stay so, however much of the memory has been copied since. */
+    for (size_t at = 0; at < LARGE_BYTES; at += 4096 * large->stride)
+        wrong += large->private[at + 1] != large->value + 1 || large->shared[at + 1] != large->value + 1;
+    unsigned char written = 1;
+    assert(pread(large->file, &written, 1, 4096 + 1) == 1);
+    return wrong + written + large->discarded[0] + (large->discarded[1 << 20] != large->value);
+}
+
+static void fill(struct large *large, unsigned char value)
+{
+    large->value = value;
+    memset(large->private, value, LARGE_BYTES);
+    memset(large->shared, value, LARGE_BYTES);
+    memset(large->discarded, value, 2 << 20);
+    assert(pwrite(large->file, large->private, LARGE_BYTES, 0) == LARGE_BYTES);
+}
+
+/* The caller overwrites everything directly after each call, so a copy that reads too late finds another value. */
+static void short_and_long_tasks_see_a_large_memory_as_it_was(const char *path)
+{
+    struct orbit *orbit = orbit_create(count_wrong_pages, &FOR_LONG);
+    struct large large = {.file = open(path, O_RDWR | O_CREAT, 0600)};
+    large.private = mmap(NULL, LARGE_BYTES, PROT_READ | PROT_WRITE, MAP_ANONYMOUS | MAP_PRIVATE, -1, 0);
+    large.discarded = mmap(NULL, 2 << 20, PROT_READ | PROT_WRITE, MAP_ANONYMOUS | MAP_PRIVATE, -1, 0);
+    large.shared = mmap(NULL, LARGE_BYTES, PROT_READ | PROT_WRITE, MAP_ANONYMOUS | MAP_SHARED, -1, 0);
+    fill(&large, 1);
+    for (large.stride = LARGE_PAGES / 2; large.stride; large.stride /= 16) {
+        struct orbit_future *futures[2];
+        for (int i = 0; i < 2; i++) {
+            futures[i] = orbit_call_async(orbit, 0, &large, sizeof large);
+            fill(&large, large.value + 1);
+        }
+        for (int i = 0; i < 2; i++)
+            assert(expect(futures[i], ORBIT_RETURNED).value == 0);
+    }
+}
+
+static uint64_t read_every_page(const void *argument)
+{
+    uint64_t sum = 0;
+    for (size_t at = 0; at < LARGE_BYTES; at += 4096)
+        sum += ((const volatile unsigned char *)argument)[at];
+    return sum;
+}
+
+static uint64_t resident_pages(const void *argument)
+{
+    unsigned long pages = 0;
+    assert(!argument && fscanf(fopen("/proc/self/statm", "r"), "%*u %lu", &pages) == 1);
+    return pages;
+}
+
+static void pages_that_a_task_has_not_written_are_resident_and_outside_its_limit(void)
+{
+    struct orbit_limits few_pages = {.pages = LARGE_PAGES / 8};
+    unsigned char *zeros = mmap(NULL, LARGE_BYTES, PROT_READ | PROT_WRITE, MAP_ANONYMOUS | MAP_PRIVATE, -1, 0);
+    memset(zeros, 0, LARGE_BYTES);
+    struct orbit *reader = orbit_create(read_every_page, &few_pages);
+    assert(expect(orbit_call_async(reader, 0, zeros, 0), ORBIT_RETURNED).value == 0);
+    struct orbit *gauge = orbit_create(resident_pages, NULL);
+    assert(expect(orbit_call_async(gauge, 0, NULL, 0), ORBIT_RETURNED).value >= 2 * LARGE_PAGES);
+}
+
 static double now_us(void)
 {
     struct timespec now;
@@ -188,6 +275,9 @@ int main(int count, char **words)
     if (count > 1 && !strcmp(words[1], "speed")) {
         measure(orbit, 1);
         measure(orbit, 256);
+    } else if (count > 2 && !strcmp(words[1], "large")) {
+        short_and_long_tasks_see_a_large_memory_as_it_was(words[2]);
+        pages_that_a_task_has_not_written_are_resident_and_outside_its_limit();
     } else if (count > 1 && !strcmp(words[1], "instants")) {
         for (int i = 0; i < 3; i++)
             each_call_sees_its_own_instant(orbit);

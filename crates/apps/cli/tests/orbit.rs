@@ -177,3 +177,13 @@ fn native_tasks_run_beside_a_computation_and_are_replayed() {
     assert!(pollux(dir, &["debug", "replay", &log]).1.contains(SUCCESS_LINE));
     assert!(pollux(dir, &["run", spec, "--", "/check"]).1.contains("no port for tasks"));
 }
+
+#[test]
+fn native_tasks_see_each_kind_of_memory_as_it_was_at_the_call() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let spec = &native_flags(dir)[0];
+    let volume = format!("{}:/data", path_in(dir, "data.img"));
+    let output = run_ok(dir, &["run", spec, "--orbit", "--volume", &volume, "--", "/check", "large", "/data/file"]);
+    assert!(output.contains(SUCCESS_LINE), "{output}");
+}

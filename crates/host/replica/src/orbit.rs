@@ -16,7 +16,7 @@ mod calls;
 
 use crate::host_io::SystemIo;
 use calls::Calls;
-pub(crate) use calls::{Job, Turn};
+pub(crate) use calls::{Job, Turn, lower_priority};
 use pollux_codec::message::WireMessage;
 use pollux_codec::orbit::LOST;
 use pollux_io::events::EventSender;

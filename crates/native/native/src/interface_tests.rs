@@ -7,7 +7,7 @@ use crate::ControlEvent;
 use crate::runner::INTERFACE_VERSION;
 use crate::snapshot::SnapshotMetadata;
 use pollux_runner_interface::ipc::{GuestRequest, GuestResponse, RunnerStop};
-use pollux_runner_interface::mailbox::{self, StopCause, WideWord, Word, WorkerState};
+use pollux_runner_interface::mailbox::{self, OriginalState, StopCause, WideWord, Word, WorkerState};
 use pollux_runner_interface::memory_file as file;
 use pollux_runner_interface::memory_usage::MemoryEvent;
 use pollux_runner_interface::preemption::{PageHashes, PreemptionEvent};
@@ -95,6 +95,7 @@ fn layout_matches_its_reference_file() {
         ],
         numbers![Word::Attention, Word::Interrupts, Word::LockOwner, WideWord::ClockOrigin, WorkerState::Interrupted],
         numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
+        numbers![Word::Original, WideWord::WantedStart, OriginalState::Wanted, OriginalState::CopiedAll],
         vec![format!("consoles {:?}", [pollux_libos::exec_agent::AGENT_CONSOLE, pollux_libos::ORBIT_CONSOLE])],
     ];
     check("layout.txt", &lines.concat());

@@ -27,6 +27,7 @@ mod interrupter;
 mod machine;
 mod mapped_pages;
 mod memory_budget;
+mod original;
 mod outputs;
 mod placement;
 mod process;
@@ -35,7 +36,7 @@ mod snapshot;
 mod watchdog;
 mod worker_memory;
 
-pub use machine::{BuildError, EventFds, ForkSource, NativeMachine, UpgradeResult};
+pub use machine::{BuildError, EventFds, ForkSource, ForkedCopy, NativeMachine, UpgradeResult};
 pub use pollux_runner_interface::control_event::{ControlEvent, VolumeResize};
 pub use pollux_runner_interface::image::Image;
 pub use pollux_runner_interface::mailbox::is_lock_held;

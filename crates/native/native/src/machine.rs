@@ -19,12 +19,13 @@ mod schedule;
 mod transfer;
 mod upgrade;
 
-pub use fork::ForkSource;
+pub use fork::{ForkSource, ForkedCopy};
 pub use run::EventFds;
 pub use upgrade::UpgradeResult;
 
 use crate::memory_budget::MemoryBudget;
 use crate::memory_file;
+use crate::original::Original;
 use crate::outputs::{MAX_DISK_REQUESTS, Outputs, are_within_volumes};
 use crate::process::{PoolKind, PoolOptions, WorkerFiles, WorkerPool};
 use crate::progress::ProgressProbe;
@@ -99,7 +100,7 @@ pub struct NativeMachine {
     report: RunReport,
     run: Option<run::Run>,
     query: query::QueryState,
-    /// Reaches its end when a forked child has copied the memory file.
+    /// Reaches its end when a forked child no longer needs the memory file.
     fork_pause: Option<io::PipeReader>,
     interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
@@ -194,17 +195,21 @@ impl NativeMachine {
         Some(pollux_runner_interface::cpu::Cpu::decode(&self.hardware.cpu)?.features())
     }
 
-    /// Resumes a machine from a copy of its memory file.
+    /// Resumes a machine from a copy of its memory file. With `original`, that copy is incomplete, and this process is
+    /// a forked child.
     pub(crate) fn resume(
         metadata: SnapshotMetadata,
         memory: File,
         files: WorkerFiles,
-        kind: PoolKind,
+        original: Option<Original>,
     ) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
+        let kind = if original.is_some() { PoolKind::Forked } else { PoolKind::Full };
+        let request = if original.is_some() { GuestRequest::ResumeCopy } else { GuestRequest::Resume };
         let options = PoolOptions { kind, cpus: libos_config.cpus, preserves_file: metadata.is_for_join };
         let mut pool = WorkerPool::start(memory, files, options)?;
-        pool.send_first(&GuestRequest::Resume)?;
+        pool.original = original;
+        pool.send_first(&request)?;
         let GuestResponse::Resumed { cow, steps, clock, console_space } = pool.receive_first(None)? else {
             return Err(unexpected_response());
         };

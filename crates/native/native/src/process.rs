@@ -15,6 +15,7 @@ use crate::fork_server::ForkServer;
 use crate::interrupter::{Interrupter, WorkerPids};
 use crate::machine::BuildError;
 use crate::mapped_pages::MappedPages;
+use crate::original::Original;
 use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
 use crate::worker_memory::WorkerMemory;
@@ -131,6 +132,8 @@ pub(crate) struct WorkerPool {
     cow_count: u32,
     /// The pages of a checkpoint that the memory file still lacks. There are no workers meanwhile.
     pub(crate) unwritten: Pages,
+    /// The source of the guest memory, if this machine is a copy.
+    pub(crate) original: Option<Original>,
     mapped: MappedPages,
     doorbell: PipeReader,
     /// The standard input and standard error of new workers.
@@ -184,6 +187,7 @@ impl WorkerPool {
             cow: None,
             cow_count: 0,
             unwritten: Pages::default(),
+            original: None,
             mapped: MappedPages::default(),
             doorbell,
             pipes: Some([doorbell_writer.into(), stderr_writer.into()]),
@@ -609,6 +613,26 @@ impl WorkerPool {
         others: &[Option<BorrowedFd<'_>>],
         timeout: Duration,
     ) -> bool {
+        if self.original.is_none() {
+            return self.poll(is_done, others, timeout);
+        }
+        let deadline = Instant::now() + timeout;
+        while let Some(original) = &mut self.original {
+            let idle = original.advance(&self.mailbox, &self.memory);
+            let idle = idle.unwrap_or_else(|error| self.abort(&error.to_string()));
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let has_work = |pool: &Self| is_done(pool) || Original::is_requested(&pool.mailbox);
+            if self.poll(has_work, others, idle.min(remaining)) {
+                return true;
+            }
+            if is_done(self) || remaining.is_zero() {
+                break;
+            }
+        }
+        false
+    }
+
+    fn poll(&self, is_done: impl Fn(&Self) -> bool, others: &[Option<BorrowedFd<'_>>], timeout: Duration) -> bool {
         self.mailbox.set(Word::HostWaits, 1);
         let mut is_readable = false;
         if !is_done(self) {

@@ -13,7 +13,7 @@
 //! The host process treats pages as opaque bytes. A forged page can affect only the sandboxed guest process.
 
 use crate::machine::{BuildError, NativeMachine};
-use crate::process::{PoolKind, WorkerFiles};
+use crate::process::WorkerFiles;
 use pollux_codec::crc::crc32c;
 use pollux_codec::snapshot::{
     ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header, section_header,
@@ -414,7 +414,7 @@ impl RestoreBuilder for NativeBuilder {
         let (metadata, root, memory) = self.into_parts()?;
         let runner = RunnerStore::get().load(metadata.runner).map_err(|error| SnapshotError::Build(error.into()))?;
         let machine = match memory {
-            Some(memory) => NativeMachine::resume(metadata, memory, WorkerFiles { runner, root }, PoolKind::Full),
+            Some(memory) => NativeMachine::resume(metadata, memory, WorkerFiles { runner, root }, None),
             None => NativeMachine::create(metadata.config, WorkerFiles { runner, root }, None),
         };
         machine.map_err(SnapshotError::Build)

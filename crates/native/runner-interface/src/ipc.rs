@@ -127,6 +127,9 @@ pub enum GuestRequest {
     EvictCleanPages { bytes: u64 },
     /// Makes the machine use only its first `count` workers. None may be running a detached thread.
     RemoveWorkers { count: u16 },
+    /// Like `Resume`, for a memory file that has only the heap of another machine. The worker requests the guest memory of
+    /// that original through [`Word::Original`](crate::mailbox::Word::Original).
+    ResumeCopy,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -77,6 +77,8 @@ pub enum Word {
     Attention,
     /// 1 if a worker has entered [`WorkerState::Interrupted`] since the host process last looked.
     Interrupts,
+    /// In the copy of a machine: 0, or an [`OriginalState`].
+    Original,
     /// The lock of the library OS, in a cache line of its own, and the worker that has taken it last.
     Lock = 16,
     LockOwner,
@@ -92,13 +94,26 @@ pub enum Word {
     PolledNs,
 }
 
-/// The 64-bit words of a machine with several CPUs, each in a cache line of its own.
+/// The 64-bit words. Those of a machine with several CPUs each have a cache line of their own.
 #[derive(Clone, Copy, Debug)]
 pub enum WideWord {
     /// The host's `CLOCK_MONOTONIC` at virtual time 0, modulo 2^64.
     ClockOrigin = 256,
     /// The latest virtual time that any CPU has read.
     Time = 264,
+    /// The offsets in the memory file to which [`OriginalState::Wanted`] refers.
+    WantedStart = 272,
+    WantedEnd,
+}
+
+/// The state of a copy's request for the guest memory of its original. The worker waits on it with a futex.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OriginalState {
+    Wanted = 1,
+    /// The host process has copied the wanted range.
+    CopiedRange,
+    /// It has copied all guest memory.
+    CopiedAll,
 }
 
 /// Why the host process ends a run.

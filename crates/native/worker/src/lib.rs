@@ -19,6 +19,7 @@ mod host_clock;
 mod host_cpu;
 mod hot_instruction;
 mod lock;
+mod original;
 mod patch;
 mod peers;
 mod platform;

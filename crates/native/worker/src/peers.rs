@@ -17,9 +17,17 @@ const COMPUTING: u32 = WorkerState::Computing as u32;
 const INTERRUPTED: u32 = WorkerState::Interrupted as u32;
 
 #[inline]
-fn mailbox() -> &'static Mailbox {
+pub(crate) fn mailbox() -> &'static Mailbox {
     static MAILBOX: OnceLock<Mailbox> = OnceLock::new();
     MAILBOX.get_or_init(|| Mailbox::open(memory::file()).expect("map the mailbox"))
+}
+
+/// Wakes the host process if it waits on its pipe.
+pub(crate) fn wake_host(mailbox: &Mailbox) {
+    if mailbox.word(Word::HostWaits).swap(0, SeqCst) != 0 {
+        // An error means that the host process has exited, which another thread handles.
+        let _ = rustix::io::write(rustix::stdio::stdin(), &[0]);
+    }
 }
 
 /// Announces that this process, the worker `own`, is about to release the lock and run guest code.

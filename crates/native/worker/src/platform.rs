@@ -39,6 +39,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+/// The size of the first extent, which holds the stubs.
+const STUB_BYTES: u64 = (LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start);
+
 /// Approximate number of pages sampled per digest.
 const DIGEST_PAGES: u64 = 1024;
 
@@ -201,7 +204,7 @@ impl Platform {
             spaces: IdMap::default(),
             workers: host_map::Workers::default(),
             objects: objects::SharedObjects::default(),
-            extents: extents::Extents::new((LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start)),
+            extents: extents::Extents::new(STUB_BYTES),
             cow: cow::CowState::new(config.max_memory),
             image_cache: image_cache::ImageCache::new(config.max_memory),
             shared_code: shared_code::SharedCode::default(),
@@ -563,6 +566,9 @@ impl Platform {
         let extents = regions.map(|(range, region)| region.offset..region.offset + self.backed_len(&range, region));
         let mut extents: Vec<_> = extents.filter(|extent| !extent.is_empty()).collect();
         extents.sort_by_key(|extent| extent.start);
+        for extent in &extents {
+            self.ram.unfilled.fill_from_original(extent.clone());
+        }
         // Finding the end of an allocated run costs its whole length, so each run is looked up only once.
         let mut total = 0;
         let mut run = 0..0;

@@ -13,7 +13,7 @@ use crate::host_cpu::host_cpu;
 use crate::sys::heap::{self, with_machine_heap};
 use crate::sys::memory::{self, MappedRootImage};
 use crate::sys::{enter, launcher, sandbox, vectors};
-use crate::{code, platform, tracking};
+use crate::{code, peers, platform, tracking};
 use pollux_libos::AddressSpaceId;
 use pollux_runner_interface::cpu::Cpu;
 use pollux_runner_interface::ipc::{GuestRequest, GuestResponse};
@@ -127,10 +127,7 @@ impl Worker {
     }
 
     fn wake_host(&self) {
-        if self.mailbox.word(Word::HostWaits).swap(0, SeqCst) != 0 {
-            // An error means that the host process has exited, which another thread handles.
-            let _ = rustix::io::write(rustix::stdio::stdin(), &[0]);
-        }
+        peers::wake_host(&self.mailbox);
     }
 
     /// Gives the token to the worker `next`, and then runs `background` until it stops.
@@ -252,6 +249,7 @@ impl Worker {
         let response = match request {
             GuestRequest::Create { .. }
             | GuestRequest::Resume
+            | GuestRequest::ResumeCopy
             | GuestRequest::ImportState { .. }
             | GuestRequest::Continue => {
                 return Err(io::Error::other("received a request to create a second machine"));
@@ -365,9 +363,12 @@ impl Worker {
                 })?;
                 Ok(GuestResponse::Created { cpu: cpu.encode() })
             }
-            GuestRequest::Resume => {
+            GuestRequest::Resume | GuestRequest::ResumeCopy => {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
                 self.confine_for(core.cpu(), host)?;
+                if matches!(request, GuestRequest::ResumeCopy) {
+                    with_machine_heap(|| core.saved_platform().mark_memory_in_original());
+                }
                 let heap_bytes = heap::high_water_mark();
                 let private = with_machine_heap(|| core.saved_platform().resume(self.snapshot != 0));
                 let cow = private.map(|private| CowBounds { private, heap_bytes });

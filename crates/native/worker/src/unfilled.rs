@@ -1,7 +1,12 @@
 //! Records the extents of the memory file that are *unfilled*: their pages are not allocated, and their content is
 //! elsewhere. A worker must not map the file there, because a read would allocate a page of zeros.
+//!
+//! Invariant: an extent loses the source [`Source::Original`] only after the host process has copied it. That process
+//! would otherwise overwrite it later.
 
+use crate::original;
 use pollux_libos::{RangeMap, Split};
+use pollux_runner_interface::memory_file::CHUNK;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::ops::Range;
@@ -15,6 +20,8 @@ pub(crate) enum Source {
     Image(u64),
     /// A volume. An access is a step, in which the library OS fills the extent.
     Volume,
+    /// The same offset in the file of the machine of which this one is a copy. Any access fills the extent.
+    Original,
 }
 
 impl Split for Source {
@@ -38,15 +45,43 @@ pub(crate) struct Unfilled(RefCell<RangeMap<Source>>);
 
 impl Unfilled {
     pub(crate) fn insert(&self, extent: Range<u64>, source: Source) {
+        self.fill_from_original(extent.clone());
         let mut sources = self.0.borrow_mut();
         sources.insert(extent.clone(), source);
         sources.merge(extent, |left, first, second| first.skip_bytes(left.end - left.start) == *second);
     }
 
     pub(crate) fn remove(&self, extent: Range<u64>) {
+        self.fill_from_original(extent.clone());
         if !self.is_filled(&extent) {
             self.0.borrow_mut().remove(extent);
         }
+    }
+
+    /// Records that the filled parts of `extent` are only in the original.
+    pub(crate) fn mark_in_original(&self, extent: Range<u64>) {
+        original::set_needed();
+        for part in self.parts(extent) {
+            if part.source.is_none() {
+                self.0.borrow_mut().insert(part.extent, Source::Original);
+            }
+        }
+    }
+
+    /// Fills the parts of `extent` that are only in the original, and the rest of their chunks.
+    #[inline]
+    pub(crate) fn fill_from_original(&self, extent: Range<u64>) {
+        if original::is_needed() && !self.with_source(extent.clone(), Source::Original).is_empty() {
+            let copied = original::request(extent.start / CHUNK * CHUNK..extent.end.next_multiple_of(CHUNK));
+            for part in self.with_source(copied, Source::Original) {
+                self.0.borrow_mut().remove(part);
+            }
+        }
+    }
+
+    fn with_source(&self, extent: Range<u64>, source: Source) -> Vec<Range<u64>> {
+        let parts = self.parts(extent).into_iter().filter(|part| part.source == Some(source));
+        parts.map(|part| part.extent).collect()
     }
 
     /// Returns the number of unfilled extents.

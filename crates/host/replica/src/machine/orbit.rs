@@ -6,7 +6,7 @@ use super::interface::AnyMachine;
 use crate::layer::LayerFile;
 use crate::machine::engine;
 use crate::machine::readonly_disks::ReadOnlyDisks;
-use crate::orbit::{Job, Runner, Turn};
+use crate::orbit::{Job, Runner, Turn, lower_priority};
 use anyhow::{Context, Result};
 use pollux_api::spec::{Disk, VmSpec};
 use pollux_libos::ORBIT_CONSOLE;
@@ -26,6 +26,7 @@ pub(super) fn riscv_runner(port: ConsoleId, riscv: VmSpec) -> Runner<AnyMachine>
         let riscv = riscv.clone();
         let run = move |turn: Turn<'_>| {
             let limits = turn.wait()?;
+            lower_priority();
             // The process exits next, so the caller need not wait for the memory to be freed.
             let mut copy = ManuallyDrop::new(isolate(machine, &riscv)?);
             Ok(orbit::run(&mut copy, port, limits, |machine| machine.ram().changed_pages()))
@@ -44,14 +45,19 @@ pub(super) fn native_runner(disks: Vec<Disk>, layer: Option<LayerFile>) -> Runne
         let disks = disks.clone();
         let layer = layer.clone();
         let run = move |turn: Turn<'_>| {
-            let start = source.copy()?;
+            // The replica's guest waits while the task may need its memory, so the task keeps its priority for so long.
+            let mut copy = source.copy(lower_priority)?;
+            if turn.is_queued {
+                copy.copy_guest_memory()?;
+            }
             let limits = turn.wait()?;
-            let mut copy = ManuallyDrop::new(open_disks(&disks)?.with_layer(layer).isolate(start()?));
+            let mut copy = ManuallyDrop::new(open_disks(&disks)?.with_layer(layer).isolate(copy.start()?));
             // The guest library forks, so each page that the task writes is a new one.
-            let before = copy.machine().allocated_bytes();
-            Ok(orbit::run(&mut copy, ORBIT_CONSOLE, limits, |machine| {
-                (machine.allocated_bytes().saturating_sub(before) / 4096) as usize
-            }))
+            let before = copy.machine().own_bytes();
+            let written_pages = |machine: &NativeMachine| (machine.own_bytes().saturating_sub(before) / 4096) as usize;
+            let outcome = orbit::run(&mut copy, ORBIT_CONSOLE, limits, written_pages);
+            copy.machine().release_original();
+            Ok(outcome)
         };
         Ok(Job { kept_fds, run: Box::new(run) })
     })

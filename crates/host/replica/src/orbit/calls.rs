@@ -11,6 +11,7 @@ use pollux_codec::orbit::{GuestMessage, MAX_RESULT_BYTES, TaskLimits, TaskOutcom
 use pollux_io::events::EventSender;
 use pollux_io::rate::RateLimiter;
 use pollux_replication::Event;
+use rustix::process::{getpriority_process, setpriority_pgrp};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::RawFd;
@@ -42,13 +43,24 @@ pub struct Job<'a> {
 }
 
 /// A child's place in the queue of its orbit.
-pub(crate) struct Turn<'a>(&'a UnixStream, TaskLimits);
+pub(crate) struct Turn<'a> {
+    socket: &'a UnixStream,
+    limits: TaskLimits,
+    /// An earlier call of the orbit had not ended at the time of this one.
+    pub(crate) is_queued: bool,
+}
 
 impl Turn<'_> {
-    /// Lowers the child's priority, and returns when the earlier calls have ended. Fails if this one is cancelled.
+    /// Returns when the earlier calls have ended. Fails if this one is cancelled.
     pub(crate) fn wait(mut self) -> io::Result<TaskLimits> {
-        let _ = rustix::process::nice(NICE);
-        self.0.read_exact(&mut [0]).map(|()| self.1)
+        self.socket.read_exact(&mut [0]).map(|()| self.limits)
+    }
+}
+
+/// Gives the replica priority over the calling child and its process group. A failure costs only speed.
+pub(crate) fn lower_priority() {
+    if let Ok(priority) = getpriority_process(None) {
+        let _ = setpriority_pgrp(None, priority + NICE);
     }
 }
 
@@ -121,7 +133,7 @@ impl Calls {
         for request in requests {
             match request {
                 GuestMessage::Open => self.clear(),
-                GuestMessage::Call { id, orbit, limits } => match self.spawn_task(limits, prepare.take()) {
+                GuestMessage::Call { id, orbit, limits } => match self.spawn_task(orbit, limits, prepare.take()) {
                     Ok(task) => self.open.push(Call { id, orbit, stage: Stage::Task(task) }),
                     Err(error) => {
                         if let Some(suppressed) = self.log_limiter.try_acquire() {
@@ -168,6 +180,7 @@ impl Calls {
 
     fn spawn_task<'a>(
         &self,
+        orbit: u64,
         limits: TaskLimits,
         prepare: Option<impl FnOnce() -> io::Result<Job<'a>>>,
     ) -> io::Result<Task> {
@@ -181,8 +194,10 @@ impl Calls {
             return refuse("this host is short of memory");
         }
         let Job { kept_fds, run } = prepare()?;
+        let limits = TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits };
+        let is_queued = self.open.iter().any(|call| call.orbit == orbit && matches!(call.stage, Stage::Task(_)));
         let (child, socket) = fork(kept_fds, |mut socket| {
-            let outcome = run(Turn(&socket, TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits }));
+            let outcome = run(Turn { socket: &socket, limits, is_queued });
             let _ = socket.write_all(&outcome.unwrap_or_else(|_| TaskStatus::Refused.into()).encode());
         })?;
         let timeout = Duration::from_millis(limits.timeout_ms.clamp(1, MAX_CALL_MS));

@@ -272,6 +272,7 @@ impl Backend for Platform {
         let object = self.objects.get(id).ok_or(OutOfMemory)?;
         let extent = object.offset..object.offset + object.len;
         let range = offset..offset + to.len() as u64;
+        self.ram.unfilled.fill_from_original(object.offset + range.start..object.offset + range.end);
         if id == PAGE_CACHE && memory::with_page_cache(extent, range, |bytes| to.copy_from_slice(bytes)).is_some() {
             return Ok(());
         }
@@ -286,6 +287,7 @@ impl Backend for Platform {
         addr: u64,
     ) -> Result<(), OutOfMemory> {
         let SharedObject { offset, len } = self.objects.get(id).ok_or(OutOfMemory)?;
+        self.ram.unfilled.fill_from_original(offset + range.start..offset + range.end);
         if id == PAGE_CACHE && self.defer_copy(offset..offset + len, range.clone(), space, addr) {
             return Ok(());
         }
@@ -326,7 +328,9 @@ impl Backend for Platform {
         let object = self.objects.get(id).ok_or(OutOfMemory)?;
         if id == PAGE_CACHE {
             let start = object.offset + offset;
-            self.ram.prepare_write(WriteKind::Written, start..start + from.len() as u64).map_err(end_replica)?;
+            let extent = start..start + from.len() as u64;
+            self.ram.unfilled.fill_from_original(extent.clone());
+            self.ram.prepare_write(WriteKind::Written, extent).map_err(end_replica)?;
             if memory::write_page_cache(object.offset..object.offset + object.len, offset, from) {
                 return Ok(());
             }

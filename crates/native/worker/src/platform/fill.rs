@@ -1,9 +1,9 @@
 //! Fills extents (`unfilled`) when the guest needs them, so that memory that is only mapped or read as zeros costs none.
 
-use super::{Platform, Region, clip, to_oom};
+use super::{Platform, Region, STUB_BYTES, clip, to_oom};
 use crate::unfilled::Source;
 use pollux_libos::{Access, AddressSpaceId, OutOfMemory, Protection};
-use pollux_runner_interface::memory_file::CHUNK;
+use pollux_runner_interface::memory_file::{CHUNK, HEAP};
 use std::ops::Range;
 
 /// A smaller range of new memory is mapped as writable at once, which saves a fault.
@@ -17,6 +17,15 @@ const MANY_EXTENTS: usize = 4096;
 const MAX_DOUBLINGS: usize = 8;
 
 impl Platform {
+    /// Records that this machine is a copy, whose guest memory is still in the original.
+    pub(crate) fn mark_memory_in_original(&mut self) {
+        let unused = self.end_allocations();
+        self.ram.unfilled.mark_in_original(0..unused.start);
+        self.ram.unfilled.mark_in_original(unused.end..HEAP);
+        // The stubs are mapped already, and so never fault.
+        self.ram.unfilled.fill_from_original(0..STUB_BYTES);
+    }
+
     /// Records that a private region has no allocated page. The caller must map it.
     pub(super) fn mark_untouched(&mut self, range: &Range<u64>, region: &Region) -> bool {
         let is_worthwhile = range.end - range.start >= MIN_UNTOUCHED_BYTES && !region.protection.execute;
@@ -119,6 +128,10 @@ impl Platform {
                 return self.fill_untouched(self.space, addr..addr + 1).is_ok();
             }
             Some(Source::Image(_)) if self.fill_chunk_from_image(&range, &region, addr).is_err() => return false,
+            Some(Source::Original) => {
+                let offset = region.offset + (addr - range.start);
+                self.ram.unfilled.fill_from_original(offset..offset + 1);
+            }
             Some(Source::Zeros | Source::Image(_)) | None => {}
         }
         self.map_unmapped_part(addr, &range, &region)

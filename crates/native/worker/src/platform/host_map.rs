@@ -467,7 +467,7 @@ impl Platform {
             let protection = match source {
                 None => protection,
                 Some(Source::Zeros) => Protection { read: protection.read, ..Protection::default() },
-                Some(Source::Image(_) | Source::Volume) => return,
+                Some(Source::Image(_) | Source::Volume | Source::Original) => return,
             };
             if protection.execute && self.is_faulting_deferred {
                 for &page in self.uncertain_pages.range(extent.clone()) {

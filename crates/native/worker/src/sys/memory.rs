@@ -266,10 +266,11 @@ impl GuestMemory {
         bytes.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Reads from the file, and fills nothing. An extent that is on a volume reads as zeros.
+    /// Reads from the file, and fills it only from the original. An extent that is on a volume reads as zeros.
     pub(crate) fn read(&self, offset: u64, to: &mut [u8]) -> io::Result<()> {
         super::heap::prepare_write(to);
         let whole = offset..offset + to.len() as u64;
+        self.unfilled.fill_from_original(whole.clone());
         if self.unfilled.is_filled(&whole) {
             return file().read_exact_at(to, offset);
         }
@@ -279,6 +280,7 @@ impl GuestMemory {
                 None => file().read_exact_at(to, extent.start)?,
                 Some(Source::Image(at)) => to.copy_from_slice(self.image_bytes(at, to.len() as u64)?),
                 Some(Source::Zeros | Source::Volume) => to.fill(0),
+                Some(Source::Original) => unreachable!("the extent has been filled from the original"),
             }
         }
         Ok(())
@@ -288,6 +290,7 @@ impl GuestMemory {
     pub(crate) fn write(&self, offset: u64, from: &[u8]) -> io::Result<()> {
         let extent = offset..offset + from.len() as u64;
         let pages = extent.start / PAGE * PAGE..extent.end.next_multiple_of(PAGE);
+        self.unfilled.fill_from_original(pages.clone());
         self.fill_from_image(pages.clone())?;
         self.mark_changed(pages);
         self.prepare_write(WriteKind::Written, extent)?;
@@ -357,6 +360,7 @@ impl GuestMemory {
 
     /// Zeroes an extent and frees its memory.
     pub(crate) fn clear(&self, extent: Range<u64>) -> io::Result<()> {
+        self.unfilled.fill_from_original(extent.clone());
         self.mark_changed(extent.clone());
         for part in self.unfilled.in_image(extent.clone()) {
             self.unfilled.remove(part);
@@ -369,6 +373,7 @@ impl GuestMemory {
 
     /// Returns the first offset in an extent that is allocated, or whose content is in the root image.
     pub(crate) fn next_data(&self, extent: Range<u64>) -> Option<u64> {
+        self.unfilled.fill_from_original(extent.clone());
         let allocated = memory_file::next_data(file(), extent.clone());
         self.unfilled.next_in_image(extent.start..allocated.unwrap_or(extent.end)).or(allocated)
     }
@@ -380,6 +385,7 @@ impl GuestMemory {
 
     /// Returns the allocated parts of an extent.
     pub(crate) fn allocated_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
+        self.unfilled.fill_from_original(extent.clone());
         memory_file::data_ranges(file(), extent)
     }
 
@@ -393,7 +399,9 @@ impl GuestMemory {
     /// Copies an extent into a hole at `to`, and allocates every page there, even if it contains only zeros.
     pub(crate) fn copy_dense(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
         let mut buffer = [0; COPY_BYTES as usize];
-        self.prepare_write(WriteKind::Written, to..to + (extent.end - extent.start))?;
+        let target = to..to + (extent.end - extent.start);
+        self.unfilled.fill_from_original(target.clone());
+        self.prepare_write(WriteKind::Written, target)?;
         for at in extent.clone().step_by(buffer.len()) {
             let chunk = &mut buffer[..COPY_BYTES.min(extent.end - at) as usize];
             self.read(at, chunk)?;
@@ -404,6 +412,8 @@ impl GuestMemory {
 
     /// Copies an extent into a hole at `to`, and allocates only the pages that the extent has.
     pub(crate) fn copy(&self, whole: Range<u64>, to: u64) -> io::Result<()> {
+        self.unfilled.fill_from_original(whole.clone());
+        self.unfilled.fill_from_original(to..to + (whole.end - whole.start));
         for Part { extent, source } in self.unfilled.parts(whole.clone()) {
             let start = to + (extent.start - whole.start);
             match source {
@@ -412,6 +422,7 @@ impl GuestMemory {
                     self.unfilled.insert(start..start + (extent.end - extent.start), Source::Image(at))
                 }
                 Some(Source::Zeros | Source::Volume) => {}
+                Some(Source::Original) => unreachable!("the extent has been filled from the original"),
             }
         }
         Ok(())
