@@ -56,8 +56,8 @@ done
 on 1 man -w pollux-compose-up
 
 echo "--- the tutorial"
-block() { awk -v fence='```'"$1" '$0 == "```" { copy = 0 } copy; $0 == fence { copy = 1 }' docs/tutorial.md; }
-{ echo 'set -eux; mkdir /tmp/pollux-tutorial; cd /tmp/pollux-tutorial'; block sh; block 'sh cleanup'; } > "$work/1/root/steps"
+echo 'set -eux; mkdir /tmp/pollux-tutorial; cd /tmp/pollux-tutorial' > "$work/1/root/steps"
+awk '$0 == "```" { copy = 0 } copy; $0 == "```sh" { copy = 1 }' docs/tutorial.md >> "$work/1/root/steps"
 on 1 bash /root/steps
 
 echo "--- a cluster of the three hosts"

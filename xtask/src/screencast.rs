@@ -20,13 +20,13 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         command.args(args).current_dir(root);
         command
     };
-    ensure!(cargo(&["build", "--release"]).status().context("cannot run cargo")?.success(), "cannot build the demo");
+    ensure!(cargo(&["build"]).status().context("cannot run cargo")?.success(), "cannot build the demo");
     // Progress goes to standard error, and the summary to standard output.
     let (reader, writer) = std::io::pipe()?;
-    let demo = cargo(&["run", "--quiet", "--release", "--", "demo"]).stdout(writer.try_clone()?).stderr(writer).spawn();
+    let demo = cargo(&["run", "--quiet", "--", "demo"]).stdout(writer.try_clone()?).stderr(writer).spawn();
     let mut demo = demo.context("cannot run cargo")?;
     let start = Instant::now();
-    let mut lines = vec![(Duration::ZERO, "$ cargo run --release -- demo".to_owned())];
+    let mut lines = vec![(Duration::ZERO, "$ cargo run -- demo".to_owned())];
     for line in BufReader::new(reader).lines() {
         let line = line.context("cannot read the demo's output")?;
         // The rest of the `pollux run` command consists of local paths.
