@@ -2,8 +2,8 @@
 
 use super::disk::{Disk, Rng};
 use super::{
-    AT_FDCWD, CLOSE, ENOSPC, EXIT, FALLOCATE, FSYNC, FTRUNCATE, Machine, O_RDWR_CREAT, PREAD, PUNCH_HOLE_KEEP_SIZE,
-    PWRITE, SYNC, UNLINK, drive,
+    AT_FDCWD, CLOSE, ENOSPC, EXIT, FALLOCATE, FSYNC, FTRUNCATE, MMAP, Machine, O_RDWR_CREAT, PREAD,
+    PUNCH_HOLE_KEEP_SIZE, PWRITE, SYNC, UNLINK, drive,
 };
 use pollux_libos::{NextAction, VolumeConfig, layer_disk_bytes};
 
@@ -75,6 +75,20 @@ fn small_mapped_file_moves_when_it_grows() {
     machine.map_and_page_in(fd, 4096);
     assert_eq!(fill(&mut machine, fd, 12 << 20), 0);
     assert!(machine.disk.completed_requests > 0 && read_all(&mut machine, fd) == vec![7; 12 << 20]);
+}
+
+#[test]
+fn small_files_that_are_mapped_for_reading_count_toward_the_limit() {
+    const PROT_READ: u64 = 1;
+    const MAP_PRIVATE: u64 = 2;
+    let mut machine = start(&[]);
+    let mut fd = 0;
+    for index in 0..16 {
+        fd = machine.open(&format!("/object{index}"), O_RDWR_CREAT) as u64;
+        assert_eq!(fill(&mut machine, fd, 128 << 10), 0);
+        assert!(machine.syscall(MMAP, &[0, 4096, PROT_READ, MAP_PRIVATE, fd, 0]) > 0);
+    }
+    assert!(machine.disk.completed_requests > 0 && read_all(&mut machine, fd) == vec![7; 128 << 10]);
 }
 
 #[test]

@@ -52,7 +52,7 @@ pub(crate) struct Layer {
     /// Its index among the volumes.
     pub(crate) index: usize,
     moves: BTreeMap<Ino, Move>,
-    /// The sizes of the small files that have been mapped writable in memory. Their pages cannot be counted.
+    /// The sizes of the small files that have been mapped in memory. Their pages cannot be counted.
     mapped_bytes: u64,
 }
 
@@ -125,6 +125,25 @@ impl FileSystem {
             }
         }
         self.move_to_layer(context, ino, end, backend)
+    }
+
+    /// Like [`Self::move_before_mapping`], for a mapping that cannot write to the file. It too puts the written pages
+    /// into an object, where they are no longer counted. Fails only with `WAIT_FOR_DISK`.
+    pub(crate) fn move_written_pages(
+        &mut self,
+        context: &Context,
+        ino: Ino,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        let bytes = self.contents(ino).map_or(0, |contents| contents.private_pages() * PAGE);
+        if bytes == 0 {
+            return Ok(());
+        }
+        match self.move_before_mapping(context, ino, bytes, backend) {
+            Err(Errno::WAIT_FOR_DISK) => Err(Errno::WAIT_FOR_DISK),
+            // A file can be read even if the layer is full.
+            _ => Ok(()),
+        }
     }
 
     /// Moves a file to the layer if it should not be in memory once it has data up to `end`.

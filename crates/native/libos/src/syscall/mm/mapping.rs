@@ -156,6 +156,8 @@ impl SyscallContext<'_> {
             let is_elf = !is_shared && self.is_elf_file(ino)?;
             if is_shared && !vma.deny_write {
                 self.os.fs.move_before_mapping(&self.os.context, ino, offset + len, self.backend)?;
+            } else {
+                self.os.fs.move_written_pages(&self.os.context, ino, self.backend)?;
             }
             if is_shared && vma.protection.execute {
                 self.os.fs.pin_file(&mut self.os.context, ino, self.backend)?;
