@@ -62,6 +62,8 @@ impl NativeMachine {
     pub fn begin_replay(&mut self) {
         if self.readers.take().is_some() {
             self.computations = Default::default();
+            // A backup's bound on a long step applies only to what it has computed itself.
+            self.timer = Default::default();
             self.watchdog = Default::default();
             self.budget.begin_replay();
         }

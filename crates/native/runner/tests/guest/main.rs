@@ -57,6 +57,7 @@ const TESTS: &[Test] = &[
     ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),
     ("counter_of_a_runtime_survives_a_move", replication::counter_of_a_runtime_survives_a_move),
     ("backup_need_not_replay_a_long_step", replication::backup_need_not_replay_a_long_step),
+    ("former_primary_counts_only_its_replay", replication::former_primary_counts_only_its_replay),
     ("pause_yields", replication::pause_yields),
     ("hot_instructions_become_jumps", replication::hot_instructions_become_jumps),
     ("priorities_decide_the_shares", replication::priorities_decide_the_shares),

@@ -149,6 +149,33 @@ pub(super) fn backup_need_not_replay_a_long_step(_: &str, directory: &Path) {
     assert!(pair.count(PREEMPT) >= 1 && pair.count(ADD_COUNTER) == 0, "{:?}", pair.events);
 }
 
+pub(super) fn former_primary_counts_only_its_replay(_: &str, directory: &Path) {
+    const COMPUTED: Duration = Duration::from_millis(500);
+    let mut machine = machine(directory, "lonely");
+    let started = Instant::now();
+    let iterate = |machine: &mut NativeMachine, force| {
+        assert!(started.elapsed() < TIMEOUT, "the thread does not compute");
+        while let Some(input) = machine.interrupt(force) {
+            machine.apply(&input);
+        }
+        if !force || machine.is_mid_step() {
+            machine.run(machine.icount().after(if force { 1 } else { 2000 }));
+        }
+    };
+    machine.set_log_readers(LogReaders::None);
+    while machine.computation_times().current < COMPUTED {
+        iterate(&mut machine, false);
+    }
+    while machine.is_mid_step() {
+        iterate(&mut machine, true);
+    }
+    machine.begin_replay();
+    for _ in 0..2 {
+        machine.run(machine.icount().after(1));
+    }
+    assert!(machine.computation_times().current < COMPUTED);
+}
+
 pub(super) fn pause_yields(_: &str, directory: &Path) {
     // `run` never preempts.
     assert_eq!(run(&mut machine(directory, "pausing"), END, u64::MAX).1, Some(0));
