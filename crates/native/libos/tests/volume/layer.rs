@@ -9,6 +9,8 @@ use pollux_libos::{NextAction, VolumeConfig, layer_disk_bytes};
 
 const CHUNK_BYTES: u64 = 60_000;
 const MEMFD_CREATE: u64 = 319;
+const PROT_READ: u64 = 1;
+const MAP_PRIVATE: u64 = 2;
 
 /// Starts a machine of 16 MiB without volumes, whose image has `/large` with this content.
 fn start(large: &[u8]) -> Machine {
@@ -79,14 +81,24 @@ fn small_mapped_file_moves_when_it_grows() {
 
 #[test]
 fn small_files_that_are_mapped_for_reading_count_toward_the_limit() {
-    const PROT_READ: u64 = 1;
-    const MAP_PRIVATE: u64 = 2;
     let mut machine = start(&[]);
     let mut fd = 0;
     for index in 0..16 {
         fd = machine.open(&format!("/object{index}"), O_RDWR_CREAT) as u64;
         assert_eq!(fill(&mut machine, fd, 128 << 10), 0);
         assert!(machine.syscall(MMAP, &[0, 4096, PROT_READ, MAP_PRIVATE, fd, 0]) > 0);
+    }
+    assert!(machine.disk.completed_requests > 0 && read_all(&mut machine, fd) == vec![7; 128 << 10]);
+}
+
+#[test]
+fn small_files_that_grow_after_a_mapping_count_toward_the_limit() {
+    let mut machine = start(&[]);
+    let mut fd = 0;
+    for index in 0..16 {
+        fd = machine.open(&format!("/table{index}"), O_RDWR_CREAT) as u64;
+        assert!(machine.syscall(MMAP, &[0, 4096, PROT_READ, MAP_PRIVATE, fd, 0]) > 0);
+        assert_eq!(fill(&mut machine, fd, 128 << 10), 0);
     }
     assert!(machine.disk.completed_requests > 0 && read_all(&mut machine, fd) == vec![7; 128 << 10]);
 }

@@ -114,17 +114,21 @@ impl FileSystem {
         backend: &mut dyn Backend,
     ) -> Result<(), Errno> {
         let is_first = self.memory_file(ino).is_ok() && self.contents(ino)?.object().is_none();
-        if is_first
-            && end <= MAX_SMALL_FILE_BYTES
-            && self.vfs.layer_of(ino).is_some()
-            && let Some(layer) = &mut self.vfs.layer
-        {
-            layer.mapped_bytes = layer.mapped_bytes.saturating_add(end);
-            if layer.mapped_bytes > max_small_files_bytes(context) {
-                end = u64::MAX;
-            }
+        if is_first && end <= MAX_SMALL_FILE_BYTES {
+            let has_room = self.count_mapped_bytes(context, ino, end);
+            end = if has_room { end } else { u64::MAX };
         }
         self.move_to_layer(context, ino, end, backend)
+    }
+
+    /// Counts more data in the object of a small file. Returns whether the file may stay in memory.
+    fn count_mapped_bytes(&mut self, context: &Context, ino: Ino, bytes: u64) -> bool {
+        if self.vfs.layer_of(ino).is_none() {
+            return true;
+        }
+        let Some(layer) = &mut self.vfs.layer else { return true };
+        layer.mapped_bytes = layer.mapped_bytes.saturating_add(bytes);
+        layer.mapped_bytes <= max_small_files_bytes(context)
     }
 
     /// Like [`Self::move_before_mapping`], for a mapping that cannot write to the file. It too puts the written pages
@@ -160,12 +164,16 @@ impl FileSystem {
         else {
             return Ok(());
         };
-        let has_room = self.vfs.used_pages * PAGE < max_small_files_bytes(context) && !context.is_memory_short;
+        let mut has_room = self.vfs.used_pages * PAGE < max_small_files_bytes(context) && !context.is_memory_short;
         let size = contents.size();
-        if size.max(end) <= MAX_SMALL_FILE_BYTES && has_room {
+        let object = contents.object();
+        let is_small = size.max(end) <= MAX_SMALL_FILE_BYTES;
+        if is_small && object.is_some() && end > size {
+            has_room &= self.count_mapped_bytes(context, ino, end - size);
+        }
+        if is_small && has_room {
             return Ok(());
         }
-        let object = contents.object();
         let Some(index) = self.vfs.layer_of(ino) else { return Ok(()) };
         let mapped_object = if self.vfs.usage.of(ino).is_mapped() { object } else { None };
         if size <= self.max_write_bytes() {
