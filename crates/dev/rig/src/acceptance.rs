@@ -29,7 +29,7 @@ pub(crate) struct Test {
 
 pub(crate) const TESTS: [Test; 10] = [
     Test { title: "Helm installs into restricted namespaces, and bad resources say what to change", run: install },
-    Test { title: "each node loses its power", run: power_off_each_node },
+    Test { title: "each node loses its power, and the observer follows the backup", run: power_off_each_node },
     Test { title: "each node loses its power while the operator is stopped", run: power_off_without_operator },
     Test { title: "the primary's node is cut off, and connected again", run: cut_off_primary },
     Test { title: "the API server stops, and a node fails meanwhile", run: stop_api_server },
@@ -178,9 +178,14 @@ fn restarts(cluster: &Cluster) -> Result<u64> {
 }
 
 fn power_off_each_node(cluster: &Cluster) -> Result<()> {
+    cluster.run(r#"kubectl patch protectedset redis --type merge --patch '{"spec": {"watch": {}}}'"#)?;
+    wait_until_observed(cluster)?;
+    cluster.run("kubectl rollout status statefulset redis-pollux --timeout 240s")?;
+    wait_until_settled(cluster, &EXAMPLES)?;
     let mut clients = Clients::start(cluster, &EXAMPLES)?;
     let before = placement(cluster, "redis")?;
     for node in NODES {
+        wait_until_observed(cluster)?;
         println!("node {node}: the longest waits were {:.2?}", lose_node(cluster, &mut clients, node)?);
         restore_node(cluster, &mut clients, node)?;
     }
@@ -188,7 +193,28 @@ fn power_off_each_node(cluster: &Cluster) -> Result<()> {
     ensure!(placement(cluster, "redis")?.failovers > before.failovers, "the status counts no failover");
     let events = cluster.run("kubectl events --for protectedset/redis")?;
     ensure!(events.contains("Failover"), "{events}");
-    Ok(())
+    check_finding(cluster)
+}
+
+fn wait_until_observed(cluster: &Cluster) -> Result<()> {
+    eventually("the backup's pod observes Redis", || {
+        let status: Value = serde_json::from_str(&cluster.run("kubectl pollux status redis --json")?)?;
+        let host = &status["observer"]["host"];
+        ensure!(host.is_string() && *host == status["backups"][0], "{status}");
+        Ok(())
+    })
+}
+
+/// Deletes a program in `/tmp` while it runs, until the observer has reported that.
+fn check_finding(cluster: &Cluster) -> Result<()> {
+    wait_until_observed(cluster)?;
+    eventually("a finding becomes an Event", || {
+        let script = "cp /bin/sleep /tmp/sleep; /tmp/sleep 3 & sleep 0.2; rm /tmp/sleep; wait";
+        cluster.run_with_input("kubectl pollux exec -i redis -- sh -e", script)?;
+        let events = cluster.run("kubectl events --for protectedset/redis")?;
+        ensure!(events.contains("runs from a deleted executable"), "{events}");
+        Ok(())
+    })
 }
 
 fn power_off_without_operator(cluster: &Cluster) -> Result<()> {

@@ -116,7 +116,8 @@ pub(crate) fn short_digest(value: &impl Serialize) -> String {
 /// Returns the digest of the fields whose change restarts the guest. A new set that finds the volumes of an earlier one
 /// has another revision, so it does not run with that one's variables.
 pub(crate) fn revision(owner: &Owner, workload: &Workload) -> String {
-    short_digest(&(&owner.uid, &workload.set.stateful.template, workload.subdomain(), &workload.set.protection))
+    let set = &workload.set;
+    short_digest(&(&owner.uid, &set.stateful.template, workload.subdomain(), &set.protection, &set.watch))
 }
 
 pub(crate) fn strings(items: &[&str]) -> Vec<String> {

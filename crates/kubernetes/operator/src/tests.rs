@@ -153,6 +153,16 @@ fn upgrade_of_pollux_replaces_the_pods_and_keeps_the_revision() {
 }
 
 #[test]
+fn change_of_a_table_of_pollux_gives_a_new_revision() {
+    let revision = |set: &Value| objects::revision(&owner(), &accept(set).expect("accept the set"));
+    for (table, content) in [("protection", json!({ "failureTimeout": "2s" })), ("watch", json!({}))] {
+        let mut changed = example();
+        changed["spec"][table] = content;
+        assert_ne!(revision(&changed), revision(&example()), "the pods would ignore {table}");
+    }
+}
+
+#[test]
 fn field_that_cannot_be_honoured_is_refused_by_name() {
     let pod = "/spec/template/spec";
     let cases = [
