@@ -6,14 +6,13 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Engine;
 use pollux_codec::logfile::LogEnd;
-use pollux_io::files::read_chunks;
 use pollux_io::outfile::{self, Content};
 use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder, SnapshotChunks};
 use pollux_native::NativeMachine;
 use pollux_replica::exit;
 use pollux_replica::history::recording::{RESTORE_CONTEXT, RecordingReader, snapshot_prefix};
 use pollux_replica::machine::engine;
-use pollux_replica::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
+use pollux_replica::machine::snapshot_file::read_machine;
 use pollux_replication::Divergence;
 use pollux_replication::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayCounts, ReplayProgress};
 use pollux_riscv::RiscvMachine;
@@ -87,7 +86,7 @@ fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     let mut log =
         RecordingReader::open(&args.log, |chunk| if args.from.is_none() { push_chunk(chunk) } else { Ok(()) })?;
     if let Some(path) = &args.from {
-        read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, push_chunk)?;
+        read_machine(path, push_chunk)?;
     }
     let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
     match machine.as_riscv() {

@@ -7,36 +7,12 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-const CHUNK_BYTES: usize = 1 << 20;
-
 /// Reads a regular file of at most `max_bytes`. Rejects devices and pipes, which may be endless.
 /// `description` names the file in errors.
 ///
 /// Fails as [`open`] does, if the file cannot be read, or if there is no memory for it.
 pub fn read_file(path: &Path, description: &str, max_bytes: u64) -> Result<Vec<u8>> {
     read_and_keep_open(path, description, max_bytes).map(|(bytes, _)| bytes)
-}
-
-/// Like [`read_file`], but passes the content to `consume` in chunks instead of buffering it.
-///
-/// Fails as [`open`] does, if the file cannot be read, or with the first error of `consume`.
-pub fn read_chunks(
-    path: &Path,
-    description: &str,
-    max_bytes: u64,
-    mut consume: impl FnMut(&[u8]) -> Result<()>,
-) -> Result<()> {
-    let error_context = || format!("cannot read the {description} {}", path.display());
-    let (file, length) = open(path, description, max_bytes)?;
-    let mut file = file.take(length);
-    let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        let count = file.read(&mut chunk).with_context(error_context)?;
-        if count == 0 {
-            return Ok(());
-        }
-        consume(&chunk[..count])?;
-    }
 }
 
 /// Opens a regular file of at most `max_bytes` and returns it with its length. Callers read only that length,

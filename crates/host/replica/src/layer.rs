@@ -204,4 +204,16 @@ mod tests {
         std::fs::write(&path, &bytes).unwrap();
         assert!(format!("{:#}", load(&path, &blank()).unwrap_err()).contains("checksum"));
     }
+
+    #[test]
+    fn layer_does_not_count_toward_the_limit_of_a_snapshot() {
+        use crate::machine::snapshot_file::{MAX_SNAPSHOT_BYTES, read_machine};
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let trailer = [7, 0, MAGIC].map(u64::to_le_bytes);
+        file.as_file().write_all_at(b"machine", 0).unwrap();
+        file.as_file().write_all_at(trailer.as_flattened(), MAX_SNAPSHOT_BYTES).unwrap();
+        let mut machine = Vec::new();
+        read_machine(file.path(), |chunk| Ok(machine.write_all(chunk)?)).unwrap();
+        assert_eq!(machine, b"machine");
+    }
 }

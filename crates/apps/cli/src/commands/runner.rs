@@ -6,11 +6,11 @@ use crate::output::or_dash;
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use pollux_api::{Error, ErrorCode, ReplicaRequest, RunnerUpgrade};
-use pollux_io::files::{read_chunks, read_file};
+use pollux_io::files::read_file;
 use pollux_native::RunnerExtractor;
 use pollux_native::runner::{MAX_RUNNER_BYTES, Runner, RunnerStore};
 use pollux_replica::history::recording::{self, RecordingReader};
-use pollux_replica::machine::snapshot_file::MAX_SNAPSHOT_BYTES;
+use pollux_replica::machine::snapshot_file::read_machine;
 use serde::Serialize;
 // `pollux_embed::runner!` links it.
 use pollux_runner as _;
@@ -119,7 +119,7 @@ fn read(file: &PathBuf) -> Result<Runner> {
     ensure!(file.metadata()?.is_file(), "not a regular file");
     let mut extractor = RunnerExtractor::default();
     if recording::is_snapshot(file)? {
-        read_chunks(file, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| Ok(extractor.push(chunk)?))?;
+        read_machine(file, |chunk| Ok(extractor.push(chunk)?))?;
     } else if recording::snapshot_prefix(file).is_ok_and(|prefix| !prefix.is_empty()) {
         RecordingReader::open(file, |chunk| Ok(extractor.push(chunk)?))?;
     } else {

@@ -73,6 +73,7 @@ fn file_in_the_root_exceeds_the_memory_and_reaches_new_backups_and_snapshots() {
 
     let snapshot = path_in(cluster.directory(), "snapshot");
     cluster.run_ok(0, &["snapshot", "create", "vm", &snapshot]);
+    cluster.run_ok(0, &["runner", "import", &format!("{snapshot}/machine.snapshot")]);
     cluster.run_detached(0, &[&format!("{snapshot}/spec.toml"), "--name=copy"]).expect("start the copy");
     cluster.run_ok(0, &["kill", "-s", "USR1", "copy"]);
     eventually("the copy has the file", || cluster.run_ok(0, &["logs", "copy"]).contains("intact").then_some(()));
