@@ -46,8 +46,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an observer that has been stopped tries to store its last findings.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The guest controls how often its findings change. These bound the memory, the load on the store, and the share of the
-/// event log.
-const MAX_CHANGES: usize = 256;
+/// event log. The first limit is for each kind, so that a flood of one kind keeps no other out.
+const MAX_OF_KIND: usize = 64;
 const WRITES: TokenBucket = TokenBucket::new(30, Duration::from_secs(5));
 const EVENTS: TokenBucket = TokenBucket::new(30, Duration::from_secs(60));
 /// Replaces a program that this host does not allow, so that the others keep their numbers.
@@ -136,6 +136,15 @@ enum Change {
     Open(OpenFinding, Report),
     Close(FindingId),
     ServicePorts(Vec<u16>),
+}
+
+impl Change {
+    fn finding_kind(&self) -> Option<&str> {
+        match self {
+            Self::Open(OpenFinding { id, .. }, _) | Self::Close(id) => Some(id.kind.as_str()),
+            Self::ServicePorts(_) => None,
+        }
+    }
 }
 
 /// Since when a source fails, and why it has last.
@@ -324,7 +333,7 @@ impl<S: Store> Observer<S> {
             if report.event == pollux_diagnose::Event::Resolved {
                 self.active.remove(&id);
                 self.add_change(Change::Close(id));
-            } else if self.active.len() < MAX_CHANGES {
+            } else if self.active.keys().filter(|active| active.kind == id.kind).count() < MAX_OF_KIND {
                 self.active.insert(id.clone(), source);
                 let finding = OpenFinding::new(id, report.message(), records::now_ms(), self.host.config.name.clone());
                 self.add_change(Change::Open(finding, report));
@@ -343,7 +352,8 @@ impl<S: Store> Observer<S> {
     }
 
     fn add_change(&mut self, change: Change) {
-        if self.changes.len() < MAX_CHANGES {
+        let kind = change.finding_kind();
+        if self.changes.iter().filter(|queued| queued.finding_kind() == kind).count() < MAX_OF_KIND {
             self.changes.push(change);
         }
     }

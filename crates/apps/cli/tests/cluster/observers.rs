@@ -177,6 +177,25 @@ fn program_reads_memory_and_its_failures_harm_nothing_else() {
     assert!(observer.host.is_some() && observer.findings[0].message == "the value is negative", "{observer:?}");
 }
 
+#[test]
+fn flood_of_one_kind_keeps_no_other_finding_out() {
+    let cluster = Cluster::start(2);
+    let findings = Vec::from_iter((0..500).map(|key| json!({ "key": key.to_string(), "message": "one of many" })));
+    let file = path_in(cluster.directory(), "findings");
+    std::fs::write(&file, format!("{}\n", json!({ "findings": findings }))).unwrap();
+    let program = format!("while read -r _; do cat {file}; done");
+    for host in cluster.hosts() {
+        allow(&cluster, host, &format!("program:{program}"));
+    }
+    start_native(&cluster, &format!("[watch]\nprograms = ['{program}']\n{IGNORE}"));
+    let [_, backup] = cluster.wait_for_primary_and_backup();
+    wait_until_observed_on(&cluster, backup);
+    let has_kind = |observer: &ObserverInfo, kind: &str| observer.findings.iter().any(|finding| finding.kind == kind);
+    wait_for_observer(&cluster, 0, "the program has reported", |it| has_kind(it, "custom"));
+    shell(&cluster, 0, "/faults deadlock &");
+    wait_for_observer(&cluster, 0, "the deadlock is found", |it| has_kind(it, "deadlock"));
+}
+
 fn read_values(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
     let response = cluster.run_json(0, &[&["observe", "vm", "read"], args].concat());
     response["values"].as_array().expect("the values are an array").iter().map(|it| it["value"].clone()).collect()
