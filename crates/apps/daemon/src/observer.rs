@@ -50,6 +50,9 @@ const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OF_KIND: usize = 64;
 const WRITES: TokenBucket = TokenBucket::new(30, Duration::from_secs(5));
 const EVENTS: TokenBucket = TokenBucket::new(30, Duration::from_secs(60));
+/// A finding that every run has would otherwise restart the workload about once a second.
+const RESTARTS: TokenBucket = TokenBucket::new(10, Duration::from_secs(60));
+const RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces a program that this host does not allow, so that the others keep their numbers.
 const NO_PROGRAM: String = String::new();
 
@@ -196,6 +199,23 @@ impl<S: Store> ActionGuard<S> {
         let is_ending = record.state.requested.desired != DesiredState::Running || record.state.phase.start().is_some();
         Ok(is_same_run && !is_ending)
     }
+
+    fn try_take_restart(&self) -> bool {
+        let mut state = self.host.shared.lock();
+        state.restart_budgets.entry(self.assignment.name.clone()).or_insert(RESTARTS).try_take()
+    }
+
+    /// Delays a restart that exceeds [`RESTARTS`]. Skipping it would leave the workload hanging. Returns whether the
+    /// run is still current.
+    fn wait_until_due(&mut self, action: &Action) -> Result<bool, Error> {
+        while self.is_run_current()? {
+            if *action != Action::Restart || self.try_take_restart() {
+                return Ok(true);
+            }
+            std::thread::sleep(RESTART_POLL_INTERVAL);
+        }
+        Ok(false)
+    }
 }
 
 impl<S: Store> ActionHooks for ActionGuard<S> {
@@ -208,7 +228,7 @@ impl<S: Store> ActionHooks for ActionGuard<S> {
             return true;
         }
         // A late `restart` must not hit the next run, or undo an operator's `stop`.
-        match self.is_run_current() {
+        match self.wait_until_due(action) {
             Ok(false) => false,
             Ok(true) => {
                 let Assignment { name, .. } = &self.assignment;

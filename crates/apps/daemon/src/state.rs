@@ -12,6 +12,7 @@ use crate::store::records::{ClusterRecords, TokenRecord, store_unavailable_becau
 use pollux_api::{Error, Heartbeat, Histogram};
 use pollux_arbiter::Epoch;
 use pollux_cluster::{ClusterView, Defect, DiskCondition, Evidence, HostEvidence, HostName, WorkloadName};
+use pollux_io::rate::TokenBucket;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -67,6 +68,8 @@ pub(crate) struct Inner {
     pub(crate) takeover_gaps: BTreeMap<WorkloadName, [Histogram; 2]>,
     /// The reader of the workload whose memory the API has last read.
     pub(crate) memory_reader: Option<(String, pollux_diagnose::MemoryReader)>,
+    /// The restarts that this host's observers may still cause. Each restart ends the observer that has requested it.
+    pub(crate) restart_budgets: BTreeMap<WorkloadName, TokenBucket>,
     /// When the last successful read of the store started.
     pub(crate) read_at: Option<Instant>,
 }

@@ -8,6 +8,7 @@ use pollux_api::{ObserverInfo, ReplicaRequest, StreamRequest};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 /// A slow host can cause these findings.
 const IGNORE: &str = "ignore = ['stale-view', 'slow-responses', 'performance', 'starved', 'hung-task']";
@@ -149,6 +150,26 @@ fn command_needs_the_consent_of_the_observers_host_and_a_restart_does_not() {
     deadlock_once(2);
     expect_actions(&cluster, &["deadlock"]);
     assert_eq!(events(&cluster, 0).matches("action-started").count(), 2, "one run is restarted once");
+}
+
+#[test]
+fn finding_that_every_run_has_restarts_the_workload_at_a_limited_rate() {
+    let cluster = Cluster::start(1);
+    let programs = [r#"while read -r _; do echo '{"findings": [{"key": "a", "message": "always"}]}'; done"#];
+    allow(&cluster, 0, &format!("program:{}", programs[0]));
+    start_command(&cluster, "['/faults', 'short', '9999']", "");
+    let file = path_in(cluster.directory(), "watched.toml");
+    let watch = format!("[watch]\nprograms = {programs:?}\non = ['custom=restart']\n{IGNORE}");
+    std::fs::write(&file, format!("{}\n{watch}\n", cluster.run_ok(0, &["inspect", "vm"]))).unwrap();
+    let started = Instant::now();
+    // The command may take a restart for a failure of the change.
+    let _ = cluster.run(0, &["apply", &file]);
+    let restarts = || events(&cluster, 0).matches("action-started").count() as u64;
+    for count in 1..=10 {
+        eventually("the workload restarts", || (restarts() >= count).then_some(()));
+    }
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(restarts() <= 10 + started.elapsed().as_secs() / 60);
 }
 
 #[test]
