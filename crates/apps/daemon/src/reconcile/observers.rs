@@ -4,8 +4,15 @@ use crate::host::consent::Consent;
 use crate::observer::{Assignment, ObserverHandle, ObserverHost};
 use crate::reconcile::Daemon;
 use crate::store::records::{Store, WorkloadRecord};
+use pollux_api::ReplicaStatus;
 use pollux_api::spec::{StrategyKind, Watch};
 use pollux_cluster::{ObserverReport, ReplicaReport, ReplicaState, WorkloadName};
+
+/// Returns whether a backup executes the log now. `status` is that of the local replica.
+fn is_replayed(configured: StrategyKind, status: Option<&ReplicaStatus>) -> bool {
+    let uses_temporary_remus = status.is_some_and(|status| status.uses_temporary_remus);
+    matches!(configured, StrategyKind::Lockstep | StrategyKind::Epoch) && !uses_temporary_remus
+}
 
 impl<S: Store> Daemon<S> {
     pub(crate) fn update_observers(&mut self) {
@@ -37,7 +44,8 @@ impl<S: Store> Daemon<S> {
         replica: &ReplicaReport,
         consent: &Consent,
     ) -> Option<Assignment> {
-        let backup_replays = matches!(record.spec.protection.strategy, StrategyKind::Lockstep | StrategyKind::Epoch);
+        let status = self.replicas[&record.state.name].status.as_ref();
+        let backup_replays = is_replayed(record.spec.protection.strategy, status);
         let duty = match replica.state {
             // No host reports a primary now, but this one is about to.
             ReplicaState::TakingOver { .. } => self.replicas[&record.state.name].observer.as_ref()?.assignment.duty,
@@ -82,5 +90,18 @@ impl<S: Store> Daemon<S> {
             local.observer_report = report;
             self.shared.notify_replica_changed(name);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_does_not_replay_during_a_temporary_remus() {
+        let status = ReplicaStatus { uses_temporary_remus: true, ..ReplicaStatus::default() };
+        assert!(!is_replayed(StrategyKind::Lockstep, Some(&status)));
+        assert!(is_replayed(StrategyKind::Lockstep, Some(&ReplicaStatus::default())));
+        assert!(!is_replayed(StrategyKind::Remus, None));
     }
 }
