@@ -190,6 +190,7 @@ impl<S: Store> Daemon<S> {
                     for local in self.replicas.values_mut() {
                         local.claim_check = None;
                     }
+                    self.stop_refused_programs();
                     std::thread::sleep(ERROR_PAUSE);
                 }
             }

@@ -199,6 +199,24 @@ fn program_reads_memory_and_its_failures_harm_nothing_else() {
 }
 
 #[test]
+fn program_loses_its_consent_also_while_the_store_is_down() {
+    let cluster = Cluster::start(2);
+    let programs = [r#"while read -r _; do echo '{"findings": []}'; done"#];
+    for host in cluster.hosts() {
+        allow(&cluster, host, &format!("program:{}", programs[0]));
+    }
+    start_native(&cluster, &format!("[watch]\nprograms = {programs:?}\n{IGNORE}"));
+    let [_, backup] = cluster.wait_for_primary_and_backup();
+    wait_until_observed_on(&cluster, backup);
+    eventually("the detector and the program run", || (detectors_of(&cluster, backup).len() == 2).then_some(()));
+    cluster.store().set_available(false).unwrap();
+    eventually("the daemon has noticed", || cluster.run(backup, &["status", "vm"]).err());
+    allow(&cluster, backup, "");
+    eventually("the program ends", || (detectors_of(&cluster, backup).len() < 2).then_some(()));
+    cluster.store().set_available(true).unwrap();
+}
+
+#[test]
 fn flood_of_one_kind_keeps_no_other_finding_out() {
     let cluster = Cluster::start(2);
     let findings = Vec::from_iter((0..500).map(|key| json!({ "key": key.to_string(), "message": "one of many" })));

@@ -36,6 +36,18 @@ impl<S: Store> Daemon<S> {
         }
     }
 
+    /// Stops each observer that runs a program which this host no longer allows. This needs no store.
+    pub(crate) fn stop_refused_programs(&mut self) {
+        let consent = Consent::read(&self.dir);
+        for local in self.replicas.values_mut() {
+            local.observer.take_if(|observer| {
+                let assignment = &observer.assignment;
+                let mut programs = assignment.settings.programs.iter().zip(&assignment.allowed_programs);
+                programs.any(|(command, was_allowed)| *was_allowed && !consent.allows_program(command))
+            });
+        }
+    }
+
     /// Returns what this host's observer of a workload should do.
     fn assignment(
         &self,
