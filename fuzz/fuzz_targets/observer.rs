@@ -46,7 +46,11 @@ fuzz_target!(|bytes: &[u8]| {
     );
     for task in kernel.thread_group_leaders().iter().take(8) {
         let _ = (kernel.files(task), kernel.threads(task), kernel.stack(task), kernel.mappings(task));
+        for mapping in kernel.mappings(task).iter().take(8) {
+            let _ = kernel.read_process(task, mapping.start, 8192);
+        }
     }
+    let _ = kernel.find_process("systemd");
     let _ = (kernel.run_all_detectors(&Thresholds::default()), kernel.warnings());
     let mut watch = Watch::new(Thresholds::default(), None);
     let _ = (watch.check(&toy), watch.check(&toy));
