@@ -19,8 +19,8 @@ use crate::host_io::devices;
 use crate::host_settings::HostSettings;
 use crate::machine;
 use anyhow::{Context, Result};
-use pollux_api::spec::{Console, Machine, MachineKind};
-use pollux_api::{Endpoint, Spec, shared_port};
+use pollux_api::spec::{Console, DiskMode, Machine, MachineKind};
+use pollux_api::{Endpoint, Error, ErrorCode, Spec, shared_port};
 use pollux_fs::broker::files::{AllowedPaths, Server};
 use pollux_native::runner::{RUNNER_VARIABLE, RunnerStore};
 use pollux_sandbox::{Access, CapabilitySet, Job, Sandbox};
@@ -73,6 +73,9 @@ pub fn confine_gateway(files: GatewayFiles) -> Result<Broker> {
 
 /// Confines this process as a replica. It must have one thread.
 pub(crate) fn confine_replica(spec: &Spec, host: &HostSettings, role: RoleFiles<'_>) -> Result<Broker> {
+    if let Some(host_dir) = &host.host_dir {
+        check_shared_disks(spec, host_dir)?;
+    }
     // A rule needs a file that exists. A second replica with this name must leave nothing behind, and fails later.
     if host.store.is_none() && !Endpoint::new(&host.socket).is_listening() {
         machine::snapshot_file::check_disks(spec)?;
@@ -94,6 +97,19 @@ pub(crate) fn confine_replica(spec: &Spec, host: &HostSettings, role: RoleFiles<
         state_dir: host.state_dir.clone(),
     };
     confine(&settings, &replica_sandbox(spec, host))
+}
+
+/// Fails for a shared disk in the host's state directory. The holder of a token chooses that path, and could otherwise let a
+/// guest write to `watch.allow`, or read the disks of other workloads.
+fn check_shared_disks(spec: &Spec, host_dir: &Path) -> Result<(), Error> {
+    let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.into());
+    for disk in spec.machine.disks() {
+        if disk.mode == DiskMode::Shared && resolve(&disk.path).starts_with(resolve(host_dir)) {
+            let message = format!("cannot share the disk {}: it is in the host's state directory", disk.path.display());
+            return Err(Error::new(ErrorCode::InvalidSpec, message).hint("put it on storage that all hosts reach"));
+        }
+    }
+    Ok(())
 }
 
 fn confine(settings: &Settings, sandbox: &Sandbox) -> Result<Broker> {
@@ -188,4 +204,25 @@ fn has_sidecar(image: &Path, directory: &Path) -> bool {
     let prefix = Path::new(name).with_added_extension("pollux");
     let mut entries = directory.read_dir().into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_os_str().as_encoded_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::spec::{Disk, VmSpec};
+
+    #[test]
+    fn shared_disk_is_no_file_of_the_state_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let host_dir = directory.path().join("host");
+        std::fs::create_dir(&host_dir).unwrap();
+        std::fs::write(host_dir.join("watch.allow"), "").unwrap();
+        std::os::unix::fs::symlink("host/watch.allow", directory.path().join("link")).unwrap();
+        for (name, is_accepted) in [("host/watch.allow", false), ("link", false), ("disk.img", true)] {
+            let disk = Disk { path: directory.path().join(name), mode: DiskMode::Shared, ..Disk::default() };
+            let spec =
+                Spec { machine: Machine::Riscv(VmSpec { disks: vec![disk], ..VmSpec::default() }), ..Spec::default() };
+            assert_eq!(check_shared_disks(&spec, &host_dir).is_ok(), is_accepted, "{name}");
+        }
+    }
 }
