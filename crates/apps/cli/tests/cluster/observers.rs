@@ -95,7 +95,8 @@ fn each_finding_is_acted_on_once_wherever_the_observer_moves() {
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     wait_until_observed_on(&cluster, backup);
     eventually("the primary's host does nothing", || detectors_of(&cluster, primary).is_empty().then_some(()));
-    shell(&cluster, primary, "/faults deaf-server 81 & echo $! > /pid; /faults deadlock & /faults short 7");
+    let servers = "for port in 81 82; do /faults deaf-server $port & echo $! > /pid$port; done";
+    shell(&cluster, primary, &format!("{servers}; /faults deadlock & /faults short 7"));
     expect_actions(&cluster, &["deadlock"]);
     wait_for_observer(&cluster, primary, "the finding is shown", |it| it.findings.len() == 1);
     assert!(cluster.run_ok(primary, &["status", "vm"]).contains("[deadlock, since "));
@@ -109,20 +110,25 @@ fn each_finding_is_acted_on_once_wherever_the_observer_moves() {
             .any(|line| { line == br#"pollux_findings{name="vm"} 1.0"# })
     );
 
-    // The server exits while nothing observes it.
+    shell(&cluster, primary, "read pid < /pid82; kill -9 $pid");
+    expect_actions(&cluster, &["deadlock", "service-gone"]);
+
+    // The other server exits while nothing observes it.
     power_off(&cluster, &[backup]);
-    shell(&cluster, primary, "read pid < /pid; kill -9 $pid");
+    shell(&cluster, primary, "read pid < /pid81; kill -9 $pid");
     let spare = 3 - primary - backup;
     wait_until_observed_on(&cluster, spare);
-    expect_actions(&cluster, &["deadlock", "service-gone"]);
+    expect_actions(&cluster, &["deadlock", "service-gone", "service-gone"]);
+    shell(&cluster, primary, "/faults deadlock &");
+    expect_actions(&cluster, &["deadlock", "service-gone", "service-gone", "deadlock"]);
 
     power_off(&cluster, &[primary]);
     signal_process(detectors_of(&cluster, spare)[0], Signal::KILL);
     eventually("the backup has taken over", || cluster.status(spare).role.is_primary().then_some(()));
     eventually("a program crashes", || cluster.run(spare, &["exec", "vm", "/bin/sh", "-c", "/faults crash; :"]).ok());
-    expect_actions(&cluster, &["deadlock", "service-gone", "program-fault"]);
-    let open = wait_for_observer(&cluster, spare, "all are shown", |it| it.host.is_some() && it.findings.len() == 3);
-    assert_eq!(events(&cluster, spare).matches(" finding ").count(), 3, "{open:?}");
+    expect_actions(&cluster, &["deadlock", "service-gone", "service-gone", "deadlock", "program-fault"]);
+    let open = wait_for_observer(&cluster, spare, "all are shown", |it| it.host.is_some() && it.findings.len() == 5);
+    assert_eq!(events(&cluster, spare).matches(" finding ").count(), 5, "{open:?}");
 }
 
 #[test]
@@ -284,7 +290,7 @@ fn gdb_reads_the_core_file_of_a_native_process() {
 #[test]
 #[ignore = "needs a Debian image"]
 fn panic_of_a_vm_is_acted_on_whatever_its_backup_does() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start(3);
     let action = logging_action(&cluster);
     let file = path_in(cluster.directory(), "vm.toml");
     std::fs::write(&file, format!("[machine.riscv]\n[watch]\non = ['panic={action}']\n{IGNORE}")).unwrap();
@@ -292,7 +298,7 @@ fn panic_of_a_vm_is_acted_on_whatever_its_backup_does() {
     args.extend(["--on-panic=restart".into(), file]);
     cluster.run_detached(0, &args).expect("start the VM");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
-    let crash = |kinds: &[&str]| {
+    let crash = |observer: usize, kinds: &[&str]| {
         let pid = eventually("redis runs", || {
             let output = cluster.run(0, &["--json", "observe", "vm", "read", "redis-server", "server:i32"]).ok()?;
             let response: Value = serde_json::from_str(&output).ok()?;
@@ -300,13 +306,15 @@ fn panic_of_a_vm_is_acted_on_whatever_its_backup_does() {
         });
         assert!(read_values(&cluster, &[&pid, "[server+24]:str"])[0].to_string().contains("redis-server"));
         eventually("the shell runs", || cluster.run(0, &["observe", "vm", "ps"]).ok()?.find("bash"));
-        wait_until_observed_on(&cluster, backup);
+        wait_until_observed_on(&cluster, observer);
         let console = cluster.replica(primary, "vm").open(ReplicaRequest::Console).expect("open the console");
         console.send(&StreamRequest::Stdin, b"\necho c > /proc/sysrq-trigger\n").expect("type the command");
         expect_actions(&cluster, kinds);
     };
-    crash(&["panic"]);
+    crash(backup, &["panic"]);
     eventually("the finding is resolved", || events(&cluster, 0).find("findings-cleared"));
     cluster.run_ok(0, &["protect", "vm", "--strategy=remus"]);
-    crash(&["panic", "panic"]);
+    assert_ne!(backup, 0, "the commands need the first host");
+    power_off(&cluster, &[backup]);
+    crash(3 - primary - backup, &["panic", "panic"]);
 }
