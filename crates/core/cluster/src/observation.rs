@@ -18,8 +18,10 @@ const MAX_FINDINGS: usize = 32;
 const MAX_FINDINGS_OF_KIND: usize = 8;
 const MAX_MESSAGE_CHARS: usize = 160;
 const MAX_SERVICE_PORTS: usize = 64;
-/// How long a new observer needs to make a finding again, with the default thresholds. A leak takes longer.
+/// How long a new observer needs to make a finding again, with the default thresholds. A restart loop shows only
+/// after four starts, which may be 15 s apart, and a leak takes hours.
 const REFIND_TIME: Duration = Duration::from_secs(30);
+const LOOP_REFIND_TIME: Duration = Duration::from_secs(90);
 const LEAK_REFIND_TIME: Duration = Duration::from_secs(3 * 3600);
 /// It also needs some checks: one to begin a measurement, and two that agree.
 const REFIND_CHECKS: u32 = 4;
@@ -59,7 +61,11 @@ impl FindingId {
     /// `interval` and `hung` are the workload's settings.
     #[must_use]
     pub fn refind_time(&self, interval: Duration, hung: Option<Duration>) -> Duration {
-        let base = if self.kind == "memory-growth" { LEAK_REFIND_TIME } else { REFIND_TIME };
+        let base = match self.kind.as_str() {
+            "memory-growth" => LEAK_REFIND_TIME,
+            "restart-loop" => LOOP_REFIND_TIME,
+            _ => REFIND_TIME,
+        };
         base.saturating_add(hung.unwrap_or_default()).saturating_add(interval.saturating_mul(REFIND_CHECKS))
     }
 }
@@ -211,6 +217,12 @@ mod tests {
         }
         assert_eq!(observation.open(&finding(1, "oops", 0, "a")), Opening::NoRoom);
         assert_eq!(observation.open(&finding(2, "oops", 0, "a")), Opening::New);
+    }
+
+    #[test]
+    fn slowest_restart_loop_is_found_again_before_it_is_closed() {
+        let four_starts = Duration::from_secs(4 * 15);
+        assert!(finding(1, "restart-loop", 80, "a").id.refind_time(Duration::from_secs(1), None) > four_starts);
     }
 
     #[test]
