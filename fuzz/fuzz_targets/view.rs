@@ -22,10 +22,11 @@ fuzz_target!(|bytes: &[u8]| {
         watch.check_view(&view, view.system.up_ns);
         watch.check_view(&view, view.system.up_ns.saturating_add(view.icount));
     }
-    let mut read = |address: u64, len: u32| Vec::from_iter(bytes.iter().skip(address as usize).take(len as usize).copied());
+    let mut read =
+        |address: u64, len: u32| Vec::from_iter(bytes.iter().skip(address as usize).take(len as usize).copied());
     dynamic_symbols::find(&mut read, 0, "main");
     if let Ok(expression) = String::from_utf8_lossy(bytes).parse::<Expression>() {
-        expression.value_type.decode(&expression.to_read(0).perform(read).bytes);
+        _ = expression.value_type.decode(&expression.to_read(0).perform(read).bytes);
     }
     let mapping = Mapping { end: u64::MAX, ..Mapping::default() };
     let mut files = MappedFiles::new(vec![mapping], |_| Some(bytes.to_vec()));
