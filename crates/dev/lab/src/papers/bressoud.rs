@@ -25,7 +25,8 @@ const INTRODUCTION: &str = "**The paper's claim:** a hypervisor can keep a backu
 
 const DISCUSSION: &str = "The original protocol has a fixed cost per epoch, as in the paper, so short epochs are \
      expensive. The revised protocol has no cost per epoch: it does not wait, and the emulator already counts \
-     instructions.";
+     instructions. The overhead that remains is the same for every length. It differs between two runs of the \
+     experiment by more than these ranges show: [Strategies side by side](strategies.md) measures the same sorting.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);

@@ -15,13 +15,13 @@ const INTERVALS: [(u32, Option<f64>); 5] =
     [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (5, None)];
 const WEB_LOAD: Load = Load::Web(8);
 
-const INTRODUCTION: &str = "**The paper's claim:** frequent checkpoints protect an unmodified VM at a cost that grows with \
-     their rate, and that is highest for a server whose responses wait for them. **We reproduce that**, with a smaller \
-     cost for the compiler.\n\nThe backup does not execute; it receives the changed state of a guest with 1 GiB. \
-     *Published* is Xen on two hosts, each with one 3.2 GHz Pentium 4, over Gigabit Ethernet. The strategy is \
-     `remus`. In the paper, an output waits for the end of the interval; here it starts a checkpoint. With the \
-     strategy `checkpoint`, it waits only for the log ([decision \
-     11](../decisions/0011-checkpoints-and-the-log.md)).";
+const INTRODUCTION: &str = "**The paper's claim:** frequent checkpoints protect an unmodified VM at a cost that grows \
+     with their rate, and that is highest for a server whose responses wait for them. **We reproduce the cost for the \
+     server.** The compiler loses less than in the paper, and its cost does not grow with the rate by more than the \
+     noise.\n\nThe backup does not execute; it receives the changed state of a guest with 1 GiB. *Published* is Xen \
+     on two hosts, each with one 3.2 GHz Pentium 4, over Gigabit Ethernet. The strategy is `remus`. In the paper, an \
+     output waits for the end of the interval; here it starts a checkpoint. With the strategy `checkpoint`, it waits \
+     only for the log ([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
 
 const COMPILER_SECTION: &str = "## A compiler\n\nRun time of gcc relative to an unprotected VM; the paper compiled a \
      kernel. Only one checkpoint is in progress at a time, and each output starts one, so the achieved rate differs \

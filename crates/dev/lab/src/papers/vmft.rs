@@ -34,12 +34,13 @@ const PROGRAM_COLUMNS: &str = "load | control | speed | log, Mbit/s | published 
 /// The paper's unprotected VM was limited by its NIC.
 const PUBLISHED_UNPROTECTED_MBIT_PER_S: f64 = 940.0;
 
-const INTRODUCTION: &str = "**The paper's claim:** replaying a VM on a backup slows real applications by less than 10%, \
-     and needs less than 20 Mbit/s. **We reproduce that for computations, and not for busy servers and streams**, whose \
-     clients, gateway and backup share the processors here.\n\nThe backup replays the VM. The table shows the speed of each load relative to an \
-     unprotected VM, and its log bandwidth. *Published* was measured on two hosts with 8 cores at 2.8 GHz, with \
-     clients on a third. Here all processes share one machine and one disk, so the backup competes for CPU time with \
-     busy clients and the gateway.";
+const INTRODUCTION: &str = "**The paper's claim:** replaying a VM on a backup slows real applications by less than \
+     10%, and needs less than 20 Mbit/s. **We reproduce the bandwidth, but not the speed.** Computations come close \
+     to it. Busy servers and streams lose more, and their clients, gateway and backup share the processors \
+     here.\n\nThe backup replays the VM. The table shows the speed of each load relative to an unprotected VM, and \
+     its log bandwidth. *Published* was measured on two hosts with 8 cores at 2.8 GHz, with clients on a third. Here \
+     all processes share one machine and one disk, so the backup competes for CPU time with busy clients and the \
+     gateway.";
 
 const NATIVE_SECTION: &str = "## Native workloads\n\nThe same figures for native workloads, relative to one without a \
      backup.";
