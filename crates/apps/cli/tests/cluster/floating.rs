@@ -92,6 +92,25 @@ fn address_floats_on_a_bridge() {
 
 #[test]
 #[ignore = "needs root and iproute2"]
+fn bridge_keeps_the_mac_address_of_its_uplink() {
+    pollux_testing::require!(root, "ip");
+    let network = bridged_network("uplinkmac");
+    // A bridge takes the lowest address of its ports, and a veth device gets a random one.
+    let uplink_mac = |host: usize| format!("fe:ff:ff:ff:ff:0{host}");
+    for host in 0..HUB {
+        network.ip(host, &format!("link set dev eth1 address {}", uplink_mac(host))).expect("run ip");
+    }
+    let cluster = Cluster::in_namespaces(&network, &["--bridge", "br0"]);
+    run_service(&cluster, 0, "vm", FLOATING);
+    for host in cluster.wait_for_primary_and_backup() {
+        assert_eq!(device_count(&network, host), 1);
+        let bridge = network.ip(host, "link show dev br0").expect("run ip");
+        assert!(bridge.contains(&uplink_mac(host)), "{bridge}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
 fn address_floats_on_macvtap_devices() {
     pollux_testing::require!(root, "ip", "setpriv");
     let network = host_network("macvtap");
