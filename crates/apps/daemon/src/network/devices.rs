@@ -12,6 +12,9 @@ use std::process::{Command, Stdio};
 /// The MAC address of the guest's next hop in routed mode. It is the same on all hosts, so that the guest's neighbor
 /// cache stays valid after a failover.
 const ROUTER_MAC: Mac = Mac([0xfe, 0x50, 0x4c, 0x58, 0, 1]);
+/// The MAC address of a TAP device in a bridge: the highest unicast address, as in Xen. A bridge takes the lowest address
+/// of its ports. If it took this one, which is local on each host of the workload, those could not reach its host.
+const BRIDGE_PORT_MAC: Mac = Mac([0xfe, 0xff, 0xff, 0xff, 0xff, 0xff]);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Device {
@@ -77,11 +80,7 @@ impl Device {
             let _ = ip(&format!("link set dev {name} addrgenmode none"));
         }
         match uplink.mode {
-            UplinkMode::Bridge => {
-                // A bridge takes the lowest MAC address of its ports, which must not be this one.
-                let port_mac = Mac([0xfe, mac.0[1], mac.0[2], mac.0[3], mac.0[4], mac.0[5]]);
-                ip(&format!("link set dev {name} address {port_mac} master {device} up"))
-            }
+            UplinkMode::Bridge => ip(&format!("link set dev {name} address {BRIDGE_PORT_MAC} master {device} up")),
             // While it is up, other macvtap devices on this host cannot reach a primary on another host.
             UplinkMode::Interface => Ok(()),
             UplinkMode::Routed => {
