@@ -18,6 +18,8 @@ pub const HOSTS: usize = 2;
 pub const DISK_DIRECTORY: &str = "/var/tmp";
 /// How long a start may take, which includes the copy of a VM's disk.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How much of each log an error shows.
+const TAIL_LINES: usize = 20;
 
 /// The replicas, by the roles that they have at the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,10 +92,11 @@ impl Workload {
         if self.is_protected { Role::Primary } else { Role::Unprotected }
     }
 
-    /// Fails if the primary has exited, or has lost its backup.
+    /// Fails if the primary has exited, has lost its backup, or has moved. The error includes [`Self::log_tails`].
     pub fn check(&self) -> Result<()> {
-        let role = self.status(Side::Primary)?.role;
-        ensure!(role == self.expected_role(), "the primary has the role {role}");
+        let status = self.status(Side::Primary);
+        let role = status.with_context(|| format!("cannot query the primary; {}", self.log_tails()))?.role;
+        ensure!(role == self.expected_role(), "the primary has the role {role}; {}", self.log_tails());
         Ok(())
     }
 
@@ -159,16 +162,32 @@ impl Workload {
         self.check()
     }
 
-    /// Returns the last lines of the workload's output and of the cluster's events.
+    /// Returns the last lines of the workload's output, status and events, and of each daemon's and replica's log.
     pub fn log_tails(&self) -> String {
         let mut text = String::from("last log lines:");
-        for args in [&["logs", NAME][..], &["events", "--until=0s"]] {
+        for args in [&["logs", NAME][..], &["status", NAME], &["events", "--until=0s"]] {
             let output = self.testbed.run(Side::Primary.host(), args).unwrap_or_else(|error| error.to_string());
-            let lines: Vec<_> = output.lines().collect();
-            for line in &lines[lines.len().saturating_sub(8)..] {
-                text += &format!("\n  {line}");
+            text += &titled_tail(&format!("pollux {}", args.join(" ")), &output);
+        }
+        for host in self.testbed.hosts() {
+            let host_dir = self.testbed.host_dir(host);
+            let workload_dir = host_dir.join("workloads").join(NAME);
+            // `log.1` is that of the previous replica. A host that has had none lacks it.
+            for path in [host_dir.with_extension("log"), workload_dir.join("log.1"), workload_dir.join("log")] {
+                if let Ok(bytes) = std::fs::read(&path) {
+                    text += &titled_tail(&path.display().to_string(), &String::from_utf8_lossy(&bytes));
+                }
             }
         }
         text
     }
+}
+
+fn titled_tail(title: &str, log: &str) -> String {
+    let mut text = format!("\n  {title}:");
+    let lines: Vec<_> = log.lines().collect();
+    for line in &lines[lines.len().saturating_sub(TAIL_LINES)..] {
+        text += &format!("\n    {line}");
+    }
+    text
 }

@@ -82,8 +82,9 @@ fn measure(rows: &[&Row], system: System, args: &ComparisonArgs, environment: &E
     let mut clients =
         Clients { server: &mut server, root: &environment.roots.debian, duration: args.duration.0, loaded_s: 0 };
     let samples: Result<Vec<_>> = rows.iter().map(|row| clients.measure(row)).collect();
-    let checked = samples.and_then(|samples| server.check().map(|()| samples));
-    checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
+    let samples = samples.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))?;
+    server.check()?;
+    Ok(samples)
 }
 
 /// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.

@@ -331,11 +331,12 @@ impl Server {
         self.workload()?.wait_for_backup_time(time_ns, timeout)
     }
 
-    /// Fails if the server has exited, or has lost its backup.
+    /// Fails if the server has exited, or has lost its backup. The error includes [`Self::logs`].
     pub fn check(&mut self) -> Result<()> {
         match &mut self.instance {
             Instance::Containers(containers) => {
-                ensure!(containers.iter_mut().all(Container::is_running), "the server has exited");
+                let is_running = containers.iter_mut().all(Container::is_running);
+                ensure!(is_running, "the server has exited\n{}", self.logs());
                 Ok(())
             }
             Instance::Pollux { workload, .. } => workload.check(),
