@@ -223,6 +223,37 @@ fn program_loses_its_consent_also_while_the_store_is_down() {
 }
 
 #[test]
+fn finding_that_ends_while_the_store_is_down_causes_no_restart() {
+    let cluster = Cluster::start(2);
+    let [script, trigger, checks] = ["check", "trigger", "checks"].map(|name| path_in(cluster.directory(), name));
+    let found = r#"{"findings": [{"key": "a", "message": "in one check"}]}"#;
+    let none = r#"{"findings": []}"#;
+    let respond = format!("if rm {trigger} 2> /dev/null; then echo '{found}'; else echo '{none}'; fi");
+    std::fs::write(&script, format!("while read -r _; do {respond}; echo >> {checks}; done")).unwrap();
+    let action = logging_action(&cluster);
+    for host in cluster.hosts() {
+        allow(&cluster, host, &format!("{action}\nprogram:sh {script}"));
+    }
+    let reactions = format!("on = ['custom=restart', 'custom={action}']");
+    start_native(&cluster, &format!("[watch]\nprograms = ['sh {script}']\n{reactions}\n{IGNORE}"));
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    wait_until_observed_on(&cluster, backup);
+    eventually("the primary's host does nothing", || detectors_of(&cluster, primary).is_empty().then_some(()));
+    cluster.store().set_available(false).unwrap();
+    eventually("the daemon has noticed", || cluster.run(backup, &["status", "vm"]).err());
+    std::fs::write(&trigger, "").unwrap();
+    eventually("the program makes the finding", || (!Path::new(&trigger).exists()).then_some(()));
+    let check_count = || std::fs::read(&checks).unwrap_or_default().len();
+    let earlier_count = check_count();
+    eventually("the finding has ended", || (check_count() >= earlier_count + 3).then_some(()));
+    cluster.store().set_available(true).unwrap();
+    // The actions run in their order, so the restart would have begun by now.
+    expect_actions(&cluster, &["custom"]);
+    let log = eventually("the store is back", || cluster.run(backup, &["events", "--since=1h", "--until=0s"]).ok());
+    assert!(log.contains("the finding has ended") && !log.contains("action-started"), "{log}");
+}
+
+#[test]
 fn flood_of_one_kind_keeps_no_other_finding_out() {
     let cluster = Cluster::start(2);
     let findings = Vec::from_iter((0..500).map(|key| json!({ "key": key.to_string(), "message": "one of many" })));
