@@ -148,6 +148,10 @@ impl Change {
             Self::ServicePorts(_) => None,
         }
     }
+
+    fn closes(&self, id: &FindingId) -> bool {
+        matches!(self, Self::Close(closed) if closed == id)
+    }
 }
 
 /// Since when a source fails, and why it has last.
@@ -283,12 +287,12 @@ impl<S: Store> Observer<S> {
                 watcher.stop();
             }
             self.update_report();
-            self.store_changes(&mut actions);
+            self.store_changes(&watcher, &mut actions);
         }
         let deadline = Instant::now() + FINAL_WRITE_TIMEOUT;
         while !self.changes.is_empty() && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
-            self.store_changes(&mut actions);
+            self.store_changes(&watcher, &mut actions);
         }
         Ok(())
     }
@@ -344,6 +348,13 @@ impl<S: Store> Observer<S> {
                 let since = now.checked_sub(FAILURE_TOLERANCE).unwrap_or(now);
                 self.failures.insert(source, Failure { since, cause });
             }
+        }
+    }
+
+    /// Handles the events that have arrived during a write, which can take seconds if the store is unavailable.
+    fn handle_queued_events(&mut self, watcher: &Watcher) {
+        while let Ok((source, event)) = watcher.receive(Duration::ZERO) {
+            self.handle_event(source, event);
         }
     }
 
@@ -422,7 +433,7 @@ impl<S: Store> Observer<S> {
     }
 
     /// Writes the changes to the record, and reacts to the new findings. After a failure, they stay for the next call.
-    fn store_changes(&mut self, actions: &mut ActionRunner) {
+    fn store_changes(&mut self, watcher: &Watcher, actions: &mut ActionRunner) {
         if self.changes.is_empty() || !self.writes.try_take() {
             return;
         }
@@ -437,14 +448,20 @@ impl<S: Store> Observer<S> {
         let record = match result {
             Ok(record) => record,
             Err(Error { code: ErrorCode::NotFound, .. }) => return self.changes.clear(),
-            Err(error) => return tracing::warn!(workload = %name, "cannot store the findings: {}", error.to_line()),
+            Err(error) => {
+                tracing::warn!(workload = %name, "cannot store the findings: {}", error.to_line());
+                return self.handle_queued_events(watcher);
+            }
         };
         self.host.shared.notify_store_changed();
-        for (change, opening) in std::mem::take(&mut self.changes).into_iter().zip(openings) {
+        let stored = std::mem::take(&mut self.changes);
+        self.handle_queued_events(watcher);
+        for (index, (change, opening)) in stored.iter().zip(openings).enumerate() {
             match (change, opening) {
                 (Change::Open(finding, report), Some(Opening::New)) => {
                     had_findings = true;
-                    self.react(&finding, &report, actions);
+                    let has_ended = stored[index..].iter().chain(&self.changes).any(|later| later.closes(&finding.id));
+                    self.react(finding, report, has_ended, actions);
                 }
                 (Change::Open(_, report), Some(Opening::NoRoom)) => {
                     tracing::warn!(workload = %name, kind = report.kind(), "skipped a finding: too many are open");
@@ -457,11 +474,20 @@ impl<S: Store> Observer<S> {
         }
     }
 
-    fn react(&mut self, finding: &OpenFinding, report: &Report, runner: &mut ActionRunner) {
+    /// A finding that `has_ended` is still reported, but does not interrupt a workload that has recovered.
+    fn react(&mut self, finding: &OpenFinding, report: &Report, has_ended: bool, runner: &mut ActionRunner) {
         let name = self.assignment.name.clone();
         let kind = report.kind();
         self.log(&Event::new(EventKind::Finding, format!("in {name}: {} [{kind}]", finding.message)));
-        if let Err(cause) = runner.enqueue(report, actions_for(&self.assignment.settings.reactions(), report)) {
+        let mut actions = Vec::new();
+        for action in actions_for(&self.assignment.settings.reactions(), report) {
+            if has_ended && !action.uses_host() {
+                self.log(&action_failure(&self.host.config, &name, kind, action.verb(), "the finding has ended"));
+            } else {
+                actions.push(action);
+            }
+        }
+        if let Err(cause) = runner.enqueue(report, actions) {
             self.log(&action_failure(&self.host.config, &name, kind, "the actions", cause));
         }
     }
