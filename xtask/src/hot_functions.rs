@@ -11,8 +11,9 @@ use std::fmt::Write;
 use std::path::Path;
 
 const SCRIPT: &str = "crates/apps/cli/hot-functions.ld";
-/// A function with fewer samples does not run for each request.
-const MIN_SAMPLES: u32 = 3;
+/// A function with less than one in so many samples does not run for each request. A fixed number would let a long profile
+/// add the code that starts a process, and spread the other functions over four times as many pages.
+const SAMPLES_PER_HIT: usize = 20_000;
 /// Fewer functions mean that the profile has no load, or no symbols.
 const MIN_FUNCTIONS: usize = 200;
 /// The hash at the end of a symbol changes with the compiler and the options. It is written as `17h`, 16 digits and `E`.
@@ -60,7 +61,8 @@ fn hot_names(profile: &str) -> Vec<&str> {
             *samples.entry(name).or_insert(0) += 1;
         }
     }
-    samples.retain(|_, count| *count >= MIN_SAMPLES);
+    let total: usize = samples.values().sum();
+    samples.retain(|_, count| *count * SAMPLES_PER_HIT >= total);
     samples.into_keys().collect()
 }
 
@@ -85,7 +87,7 @@ mod tests {
     #[test]
     fn frequent_functions_are_listed_without_their_hashes() {
         let profile = [
-            "1f _ZN9pollux_io5clock3now17h0123456789abcdefE\n".repeat(2),
+            "1f _ZN9pollux_io5clock3now17h0123456789abcdefE\n".repeat(SAMPLES_PER_HIT),
             "2f _ZN9pollux_io5clock3now17hfedcba9876543210E.llvm.77\n".into(),
             "3f _ZN9pollux_io5clock7wall_ms17h0123456789abcdefE\n".into(),
             "4f _ZN5alloc3vec16Vec$LT$T$C$A$GT$4push17h0123456789abcdefE\n5f malloc\n6f [unknown]\n".repeat(9),

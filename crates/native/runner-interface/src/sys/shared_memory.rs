@@ -24,6 +24,7 @@ impl SharedMemory {
         Ok(Self { addr: addr.expose_provenance(), len })
     }
 
+    #[inline]
     fn pointer(&self, offset: usize, len: usize) -> *mut u8 {
         assert!(offset <= self.len && len <= self.len - offset, "{offset:#x}+{len:#x} is outside the mapping");
         std::ptr::with_exposed_provenance_mut(self.addr + offset)
