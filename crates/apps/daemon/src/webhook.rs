@@ -89,13 +89,11 @@ impl<S: Store> Delivery<S> {
         sleep(HEARTBEAT_TIMEOUT);
         let mut handled_read = None;
         loop {
-            let state = self.shared.lock();
-            let read_at = state.read_at;
-            let view = state.snapshot.view.clone();
-            drop(state);
+            let read_at = self.shared.lock().read_at;
             // A new event, a new record and the loss of a host each make the daemon read the store.
             let is_due = read_at != handled_read || self.backoff.as_ref().is_some_and(Backoff::has_ended);
             if is_due {
+                let view = self.shared.lock().snapshot.view.clone();
                 match self.step(&view) {
                     Ok(Progress::Busy) => {
                         handled_read = None;
