@@ -133,7 +133,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: gateway
-          image: "pollux:1.0.0-rc.2"
+          image: "pollux:1.0.0-rc.3"
           imagePullPolicy: IfNotPresent
           command: [/usr/bin/pollux-operator]
           securityContext:
@@ -186,7 +186,7 @@ spec:
         - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10 }
       containers:
         - name: operator
-          image: "pollux:1.0.0-rc.2"
+          image: "pollux:1.0.0-rc.3"
           imagePullPolicy: IfNotPresent
           command: [/usr/bin/pollux-operator]
           securityContext:
@@ -197,7 +197,7 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           args:
             - run
-            - --image=pollux:1.0.0-rc.2
+            - --image=pollux:1.0.0-rc.3
             - --image-pull-policy=IfNotPresent
             - "--registry-env=POLLUX_REGISTRY_TIMEOUT=5s"
           resources: {"requests":{"cpu":"20m","memory":"128Mi"}}
