@@ -122,7 +122,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suite", choices=sorted(path.stem for path in HERE.glob("*.known")))
     parser.add_argument("parts", nargs="*", default=["*"], help="patterns of the parts to run [default: all]")
-    parser.add_argument("--pollux", default=TARGET / "debug/pollux", type=os.path.abspath)
+    parser.add_argument("--pollux", default=TARGET / "release/pollux", type=os.path.abspath)
     parser.add_argument("--cpus", type=int, default=1, help="the CPUs of each side; the host's earlier logs are reused")
     parser.add_argument("--seconds", type=int, help="how long a part may take [default: the suite's]")
     parser.add_argument("--again", choices=["all", "failed", "none"], default="all", help="which parts a machine runs again")

@@ -23,8 +23,8 @@ const USAGE: &str = "usage: cargo xtask COMMAND
 
   ci [full] [--from STEP] | ci --list
           run the checks for a commit: format, clippy, tidy, guests, pure and tests; `full` runs all steps of `.ci/run`
-  soak [--rounds N] | soak --release | soak STEP... | soak --list
-          run rounds of the checks that are too long for CI, or the release check; results go to docs/data/soak.json
+  soak [STEP]... | soak --list
+          run the checks that are too long for CI and have not passed on this commit; results go to docs/data/soak.json
   tidy    check the project's own rules: headers, sizes, unsafe, crate graph, vocabulary, documents, dependencies
   guests  rebuild the guest programs, and compare them with the committed ones
   pure    compile the pure crates without the standard library
@@ -72,9 +72,6 @@ fn run() -> Result<()> {
             soak::list();
             Ok(())
         }
-        ["soak"] => soak::run_rounds(&root, 1),
-        ["soak", "--rounds", count] => soak::run_rounds(&root, count.parse().context("cannot parse --rounds")?),
-        ["soak", "--release"] => soak::check_release(&root),
         ["soak", ref names @ ..] => soak::run(&root, names),
         ["tidy"] => tidy::run(&root),
         ["guests"] => guests::run(&root),

@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# `from-rc1.sh [COMMIT]` carries a volume from a cluster of COMMIT, by default 1.0.0-rc.1, over to the release build,
-# with the steps in CHANGELOG.md.
+# Carries a volume from a cluster of 1.0.0-rc.2 over to the release build, with the steps in CHANGELOG.md.
 set -euxo pipefail
 cd "$(dirname "$0")/../.."
-old=$(.ci/base-build "${1:-6fc875f7ca3d394e77ef04a16c849bb33b481ccb}")
+old=$(.ci/base-build df08fb00d2098b6636e303db31d03b60ecc6fa0d)
 new=$PWD/target/release/pollux
 work=$(mktemp -d)
 trap 'pkill -KILL -f "$work/host"; rm -rf "$work"' EXIT
@@ -44,4 +43,4 @@ start
 on host1 test-failover redis
 [ "$(redis debug digest)" = "$digest" ]
 timeout 30 bash -c 'exec 3<> /dev/tcp/127.0.0.2/16379; echo dbsize >&3; head -n 1 <&3' | grep :50000
-echo "from-rc1: passed"
+echo "from-rc2: passed"
