@@ -117,3 +117,19 @@ pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint)
     };
     Ok(path.clone())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instant_before_all_snapshots_gets_the_hint_to_choose_a_later_one() {
+        let hint = |snapshots: &[(PathBuf, SnapshotIndex)]| {
+            let error = latest_snapshot(snapshots, RestorePoint::Clock(1_000_000)).unwrap_err();
+            error.downcast::<Error>().unwrap().hint.unwrap()
+        };
+        let index = SnapshotIndex { workload: "db".into(), run: 1, icount: 70, time_ms: 2 };
+        assert!(hint(&[(PathBuf::from("db.snapshot"), index)]).contains("a later instant"));
+        assert!(hint(&[]).contains("--snapshot"));
+    }
+}
