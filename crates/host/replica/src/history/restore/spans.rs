@@ -113,7 +113,12 @@ pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint)
     let found = snapshots.iter().filter(|(_, index)| is_earlier(index)).max_by_key(|(_, index)| index.time_ms);
     let Some((path, _)) = found else {
         let error = Error::new(ErrorCode::Failed, "the history has no snapshot from before the instant");
-        return Err(error.hint("name one with --snapshot").into());
+        let hint = if snapshots.is_empty() {
+            "name one with --snapshot"
+        } else {
+            "choose a later instant; `pollux snapshot ls` shows which ones can be restored"
+        };
+        return Err(error.hint(hint).into());
     };
     Ok(path.clone())
 }
