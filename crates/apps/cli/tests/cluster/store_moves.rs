@@ -115,6 +115,22 @@ fn survivor_of_two_hosts_continues_after_a_forced_move() {
 }
 
 #[test]
+fn lists_warn_while_the_store_is_down() {
+    let cluster = with_built_in_store(2);
+    let _counter = Counter::start(&cluster, "");
+    wait_for_pair(&cluster, 1, "host1 also has the store");
+    let has_warning = |command: &str| {
+        let output = cluster.command(1).arg(command).output().expect("run the command");
+        String::from_utf8_lossy(&output.stderr).contains("this list may be out of date")
+    };
+    assert!(!has_warning("ls"));
+    cluster.signal(0, Signal::KILL);
+    for command in ["ls", "ps"] {
+        eventually("the list has a warning", || has_warning(command).then_some(()));
+    }
+}
+
+#[test]
 fn vm_continues_after_a_forced_move() {
     let cluster = with_built_in_store(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);
