@@ -10,7 +10,7 @@ use crate::output::{format_age, format_time, sanitize};
 use crate::template::Format;
 use anyhow::{Context, Result};
 use clap::Args;
-use pollux_api::State;
+use pollux_api::{State, WorkloadInfo};
 use pollux_registry::StoredImage;
 use regex_lite::Regex;
 use serde_json::{Value, json};
@@ -220,9 +220,19 @@ fn print_rows(workloads: &[Description], format: Option<&str>, shortens: bool) -
     Format::parse_list(format, COLUMNS)?.print_list(&headers, &rows)
 }
 
+/// Like [`workload::all`], with a warning if the daemon could not read the store.
+fn all_workloads(global: &GlobalArgs) -> Result<Vec<WorkloadInfo>> {
+    let workloads = workload::all(global)?;
+    if let Some(stale) = workloads.iter().find(|info| info.is_stale) {
+        let name = sanitize(&stale.name);
+        tracing::warn!("this list may be out of date: the store does not work; `pollux status {name}` has the cause");
+    }
+    Ok(workloads)
+}
+
 impl ListArgs {
     fn select(&self, global: &GlobalArgs) -> Result<Vec<Description>> {
-        let mut workloads = Description::of_all(workload::all(global)?, global);
+        let mut workloads = Description::of_all(all_workloads(global)?, global);
         workloads.retain(|workload| is_selected(&self.filter, workload));
         Ok(workloads)
     }
@@ -238,7 +248,7 @@ pub fn list(args: &ListArgs, global: &GlobalArgs) -> Result<()> {
     }
     // The plain list asks no primary, so that it is quick while hosts are down.
     let workloads = match args.filter.is_empty() {
-        true => workload::all(global)?,
+        true => all_workloads(global)?,
         false => args.select(global)?.into_iter().map(|workload| workload.info).collect(),
     };
     if args.quiet {
