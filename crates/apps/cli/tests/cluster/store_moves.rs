@@ -80,6 +80,15 @@ fn replicas_avoid_the_store_and_it_moves_to_every_kind_of_target() {
 }
 
 #[test]
+fn migration_of_a_backup_to_the_host_of_the_store_is_refused() {
+    let cluster = with_built_in_store(3);
+    let _counter = Counter::start(&cluster, "");
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    let error = cluster.run_expect_err(primary, &["migrate", "vm", "--backup", "--to", "host1"]);
+    assert!(error.message.contains("it has the store"), "{error:?}");
+}
+
+#[test]
 fn survivor_of_two_hosts_continues_after_a_forced_move() {
     let cluster = with_built_in_store(2);
     let mut counter = Counter::start(&cluster, "");
