@@ -95,6 +95,25 @@ impl ClusterView {
         self.hosts.keys().any(is_better)
     }
 
+    /// Returns whether a backup of `workload` that moves to `to` would leave again, because `to` has the store, and the
+    /// host that the move releases could take the backup back.
+    #[must_use]
+    pub fn would_undo_backup_move(&self, workload: &WorkloadState, to: &HostName) -> bool {
+        let backups = self.backup_hosts(workload);
+        let has_replica = self.primary_host(&workload.name) == Some(to) || backups.contains(&to);
+        if !self.has_store(to) || has_replica || workload.requirements.preferred_hosts.contains(to) {
+            return false;
+        }
+        if backups.is_empty() || backups.len() < workload.requirements.backups {
+            return false;
+        }
+        backups.into_iter().all(|host| {
+            self.judge(host, &workload.name) == Fitness::Sound
+                && !self.must_leave(host, workload)
+                && !workload.unreachable_hosts.contains(host)
+        })
+    }
+
     fn sound_successor<'a>(&'a self, workload: &'a WorkloadState) -> Option<&'a HostName> {
         let is_sound = |host: &&HostName| {
             self.judge(host, &workload.name) == Fitness::Sound && self.check_successor(host, workload).is_ok()

@@ -431,6 +431,10 @@ impl<S: Store> Handler<S> {
             Task::Migrate { side: Side::Backup, .. } if workload.requirements.backups == 0 => {
                 return Err(wrong_state_error());
             }
+            Task::Migrate { side: Side::Backup, to } if view.would_undo_backup_move(workload, to) => {
+                let error = wrong_state(format!("cannot move the backup of {name} to {to}: it has the store"));
+                return Err(error.hint("choose another host, or first run `pollux cluster store move HOST`"));
+            }
             Task::Migrate { to, .. } => {
                 require_known_host(view, to)?;
                 // A migration needs a temporary backup, so the specification must be valid with protection enabled.
