@@ -126,11 +126,7 @@ pub(super) const STEPS: &[Step] = &[
              random::jit_ volume_is_crash_consistent random_syscalls_never_panic_or_hang",
         ],
     },
-    Step {
-        name: "fuzz",
-        description: "Each fuzz target for 20 s of CPU time",
-        commands: &["SEED=$SEED .ci/fuzz 20"],
-    },
+    Step { name: "fuzz", description: "Each fuzz target for 20 s of CPU time", commands: &["SEED=$SEED .ci/fuzz 20"] },
     Step {
         name: "builds",
         description: "The advisories of the dependencies; the oldest supported Rust; a type check for aarch64",

@@ -52,7 +52,7 @@ pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
 
 /// Formats milliseconds since 1970 as in RFC 3339.
 pub fn format_time(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(1 << 47))).to_string()
+    pollux_api::format_rfc3339(Duration::from_millis(ms), 0)
 }
 
 /// Formats the time since `ms` milliseconds after 1970 in its largest unit, such as `5m`.

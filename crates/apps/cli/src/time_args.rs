@@ -31,7 +31,7 @@ impl Timestamp {
 
 impl std::fmt::Display for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(self.0)).fmt(f)
+        pollux_api::format_rfc3339(Duration::from_nanos(self.0), 9).fmt(f)
     }
 }
 
@@ -44,7 +44,7 @@ impl FromStr for Timestamp {
         {
             return Ok(Self(u64::try_from(since_1970.as_nanos()).unwrap_or(u64::MAX)));
         }
-        if let Ok(age) = humantime::parse_duration(text) {
+        if let Some(age) = pollux_api::parse_duration(text) {
             return Ok(Self::from_time(SystemTime::now().checked_sub(age).unwrap_or(UNIX_EPOCH)));
         }
         // A time without an offset is local.

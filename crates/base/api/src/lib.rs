@@ -53,5 +53,5 @@ pub use spec::Spec;
 pub use status::*;
 pub use storage::{CHUNK_BYTES, HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use stream::{ChunkReader, ChunkWriter};
-pub use units::{ByteSize, Interval};
+pub use units::{ByteSize, Interval, format_rfc3339, parse_duration};
 pub use volume::{SpaceLimits, VolumeEntry, VolumeInfo, VolumeRequest, VolumeSettings, VolumeUsage};

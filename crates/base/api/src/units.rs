@@ -79,18 +79,38 @@ impl FromStr for Interval {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match humantime::parse_duration(text) {
-            Ok(duration) if duration <= MAX_INTERVAL => Ok(Self(duration)),
-            Ok(_) => Err(format!("duration {text:?} is longer than one year")),
-            Err(_) => Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s")),
+        match parse_duration(text) {
+            Some(duration) if duration <= MAX_INTERVAL => Ok(Self(duration)),
+            Some(_) => Err(format!("duration {text:?} is longer than one year")),
+            None => Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s")),
         }
     }
 }
 
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        humantime::format_duration(self.0).fmt(f)
+        f.pad(&jiff::fmt::friendly::SpanPrinter::new().unsigned_duration_to_string(&self.0))
     }
+}
+
+/// Parses a duration such as `300ms`, `1h 30m` or `7days`. Returns `None` if it is invalid or negative.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    let span: jiff::Span = text.parse().ok()?;
+    // A month or a year has a length only from a given date on.
+    let duration = span.to_duration(jiff::civil::date(1970, 1, 1)).ok()?;
+    duration.try_into().ok()
+}
+
+/// Formats the time that is `since_1970` after the epoch as in RFC 3339: in UTC, with `digits` after the decimal point
+/// of the seconds. A time after the year 9999 appears as the end of that year.
+#[must_use]
+pub fn format_rfc3339(since_1970: Duration, digits: usize) -> String {
+    let time = jiff::Timestamp::UNIX_EPOCH.checked_add(since_1970).unwrap_or(jiff::Timestamp::MAX);
+    format!("{time:.digits$}")
 }
 
 /// Implements the conversions that let serde store a type as its `FromStr` and `Display` text.
@@ -132,12 +152,20 @@ mod tests {
 
     #[test]
     fn durations_need_a_unit_and_round_trip() {
-        for (text, ms) in [("300ms", 300), ("1.5s", 1500), ("1h 30m", 5_400_000), ("0s", 0)] {
+        for (text, ms) in [("300ms", 300), ("1.5s", 1500), ("1h 30m", 5_400_000), ("0s", 0), ("7days", 604_800_000)] {
             assert_eq!(text.parse(), Ok(Interval::millis(ms)));
             assert_eq!(Interval::millis(ms).to_string().parse(), Ok(Interval::millis(ms)));
         }
         for text in ["", "300", "-1s", "soon", "2years"] {
             assert!(text.parse::<Interval>().is_err(), "{text}");
         }
+        assert_eq!([0, 300, 5_400_000].map(|ms| Interval::millis(ms).to_string()), ["0s", "300ms", "1h 30m"]);
+    }
+
+    #[test]
+    fn times_have_a_fixed_number_of_digits_and_any_value_can_be_shown() {
+        assert_eq!(format_rfc3339(Duration::from_millis(1900), 0), "1970-01-01T00:00:01Z");
+        assert_eq!(format_rfc3339(Duration::from_millis(1900), 3), "1970-01-01T00:00:01.900Z");
+        assert!(format_rfc3339(Duration::MAX, 0).starts_with("9999-12-"));
     }
 }

@@ -51,7 +51,8 @@ impl RegistrySettings {
         let timeout = match &*read(TIMEOUT) {
             "" => Some(DEFAULT_TIMEOUT),
             text => {
-                humantime::parse_duration(text).ok().filter(|timeout| (1..=86_400_000).contains(&timeout.as_millis()))
+                let timeout = jiff::fmt::friendly::SpanParser::new().parse_unsigned_duration(text);
+                timeout.ok().filter(|timeout| (1..=86_400_000).contains(&timeout.as_millis()))
             }
         };
         Ok(Self {
@@ -60,7 +61,7 @@ impl RegistrySettings {
                 .split_terminator(',')
                 .map(|host| parse_host(INSECURE, host))
                 .collect::<Result<_, _>>()?,
-            timeout: timeout.ok_or_else(|| invalid(TIMEOUT, "it is not a duration from 1ms to 1 day"))?,
+            timeout: timeout.ok_or_else(|| invalid(TIMEOUT, "it is not a duration from 1ms to 24h"))?,
             login_file: None,
         })
     }

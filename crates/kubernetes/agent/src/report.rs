@@ -81,7 +81,8 @@ fn create_event(pod: &Pod, id: &str, kind: &str, reason: &str, text: &str, at: S
     let namespace = &pod.store.namespace;
     let name = pod.workload_name();
     let uid = &pod.config.uid;
-    let time = humantime::format_rfc3339_seconds(at.min(SystemTime::now())).to_string();
+    let since_1970 = at.min(SystemTime::now()).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let time = pollux_api::format_rfc3339(since_1970, 0);
     let event = json!({
         "metadata": { "name": format!("{name}.{uid}.{id}") },
         "involvedObject": { "apiVersion": API_VERSION, "kind": KIND, "namespace": namespace, "name": name, "uid": uid },

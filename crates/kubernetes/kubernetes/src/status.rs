@@ -134,7 +134,7 @@ pub enum ConditionKind {
 }
 
 fn now() -> String {
-    humantime::format_rfc3339_seconds(SystemTime::now()).to_string()
+    pollux_api::format_rfc3339(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), 0)
 }
 
 impl SetStatus {

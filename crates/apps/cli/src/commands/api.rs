@@ -103,9 +103,9 @@ pub fn expiry_s(lifetime: Interval) -> Result<u32> {
 
 fn describe_expiry(token: &TokenInfo) -> String {
     let Some(seconds) = token.expires_s else { return "never".into() };
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.into());
-    let note = if time <= SystemTime::now() { " (expired)" } else { "" };
-    format!("{}{note}", humantime::format_rfc3339_seconds(time))
+    let expiry = Duration::from_secs(seconds.into());
+    let note = if UNIX_EPOCH + expiry <= SystemTime::now() { " (expired)" } else { "" };
+    format!("{}{note}", pollux_api::format_rfc3339(expiry, 0))
 }
 
 fn write_context(token: &TokenInfo, path: &std::path::Path, global: &GlobalArgs) -> Result<()> {

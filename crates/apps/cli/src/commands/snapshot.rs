@@ -12,7 +12,7 @@ use pollux_replica::history::restore::spans::{self, Span};
 use pollux_replica::history::restore::{self, RestoreOptions, Restored};
 use pollux_replica::history::snapshot::{self, SnapshotOptions};
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
@@ -110,15 +110,14 @@ pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
         }
     };
     let spec = directory.join(snapshot::SPEC_FILE);
-    let time =
-        wall_clock_ns.map(|ns| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(ns)).to_string());
+    let time = wall_clock_ns.map(|ns| pollux_api::format_rfc3339(Duration::from_nanos(ns), 3));
     let instant = time.as_ref().map_or_else(|| format!("icount {icount}"), |time| format!("{time} (icount {icount})"));
     let text = format!("saved the state at {instant}; continue it with `pollux run {}`", spec.display());
     global.print(&serde_json::json!({ "icount": icount.0, "time": time, "spec": spec }), text)
 }
 
 fn list(spans: &[Span], global: &GlobalArgs) -> Result<()> {
-    let time = |ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+    let time = |ms| pollux_api::format_rfc3339(Duration::from_millis(ms), 3);
     global.print_table(spans, ["SNAPSHOT", "WORKLOAD", "RESTORES FROM", "UNTIL"], |span| {
         let (from, until) = match (span.until_ms, span.until_icount) {
             (Some(ms), _) if ms >= span.index.time_ms => (time(span.index.time_ms), time(ms)),

@@ -66,7 +66,7 @@ fn restore_after_two_failovers(kind: MachineKind) {
     let error = cluster.run_expect_err(0, &[&restore[..], &[&one_host]].concat());
     assert!(error.message.contains("before the requested instant"), "{error}");
     let result = cluster.run_json(0, &[&restore[..7], &["--workload", "vm"]].concat());
-    let reached = humantime::parse_rfc3339(result["time"].as_str().unwrap()).unwrap();
+    let reached = SystemTime::from(result["time"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap());
     assert!((instant - 2 * resolution..instant + Duration::from_micros(1)).contains(&reached), "{result} for {at}");
 
     let port = PublishedPort::new(if kind == MachineKind::Riscv { "7000/udp" } else { "7000" });
@@ -126,7 +126,7 @@ fn undo_dropped_table(Database { flags, port, connect, statements: [create, inse
     query(insert);
     let rows = query(count);
     std::thread::sleep(Duration::from_millis(1100));
-    let at = humantime::format_rfc3339_millis(SystemTime::now() - Duration::from_secs(1)).to_string();
+    let at = format!("{:.3}", jiff::Timestamp::now() - Duration::from_secs(1));
     query(drop);
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
@@ -289,7 +289,7 @@ fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
             _ = scope.spawn(|| cluster.run_ok(0, &["snapshot", "create", "vm", copy]));
         }
     });
-    let at = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    let at = format!("{:.3}", jiff::Timestamp::now());
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     wait_for_recording(history.as_ref(), backup, &mut client);
     let third = 3 - primary - backup;

@@ -40,7 +40,7 @@ use recordings::{Recording, wall_clock_ns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Steps between two checks for a cancellation.
 const SLICE_STEPS: u64 = 1_000_000;
@@ -89,9 +89,7 @@ impl std::str::FromStr for RestorePoint {
             Some(Self::Clock((seconds * 1e9) as u64))
         };
         let instant = text.strip_prefix('@').map_or_else(steps, clock);
-        let date = || {
-            humantime::parse_rfc3339(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
-        };
+        let date = || text.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok();
         let expected = "expected a time in UTC such as 2026-01-01T12:00:00Z, @SECONDS since 1970, or an icount";
         instant.or_else(|| date().map(Self::Clock)).ok_or_else(|| expected.into())
     }
@@ -246,7 +244,7 @@ impl Restorer<'_> {
     /// Returns the value of `--at` for the snapshot's own instant. A time is preferred, because each run repeats the icounts.
     fn snapshot_instant(&self) -> String {
         let Some(index) = &self.index else { return self.base.icount.0.to_string() };
-        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(index.time_ms)).to_string()
+        pollux_api::format_rfc3339(Duration::from_millis(index.time_ms), 3)
     }
 
     /// Saves the snapshot's own state if that was requested, and otherwise fails. Call this if no chain reaches the instant.
