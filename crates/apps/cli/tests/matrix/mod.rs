@@ -5,7 +5,7 @@
 //! it. A command or a key without a row fails the test. Commands run on the host that has no replica, so the daemons
 //! must forward them. The client reaches the workload through a port that the gateways publish.
 //!
-//! CI checks every row after a failover. The soak step `matrix` checks the other scenarios too.
+//! CI checks every row after a failover. The soak step `cluster` checks the other scenarios too.
 
 mod commands;
 mod keys;
