@@ -178,8 +178,10 @@ const NAMESPACE_FLAGS: c::c_int = c::CLONE_NEWNS
     | c::CLONE_NEWNET;
 /// The bits of a socket's type, without its flags.
 const SOCKET_TYPE_MASK: u64 = 0xf;
-/// The syscalls with which workers pass control. The kernel runs every filter for each of them, so they come first.
-const FREQUENT: [c::c_long; 5] = [c::SYS_futex, c::SYS_write, c::SYS_read, c::SYS_sched_yield, c::SYS_rt_sigreturn];
+/// The syscalls with which workers read the clock and pass control. The kernel runs every filter for each of them, and
+/// `seccompiler` compares the numbers one by one, so they come first.
+const FREQUENT: [c::c_long; 6] =
+    [c::SYS_clock_gettime, c::SYS_futex, c::SYS_write, c::SYS_read, c::SYS_sched_yield, c::SYS_rt_sigreturn];
 
 /// Returns the name of a syscall on this architecture.
 #[must_use]
