@@ -210,6 +210,13 @@ fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
         ("GET /v1/workloads/%FF", json, "", 400, "invalid-request"),
         ("GET /v1/events?after=-1", json, "", 422, "invalid-request"),
         ("POST /v1/workloads/a/stop?force=true", json, "", 422, "invalid-request"),
+        (
+            "POST /v1/workloads/a/replicas/backup/read",
+            json,
+            r#"{"process": "a", "values": []}"#,
+            422,
+            "invalid-argument",
+        ),
         ("POST /v1/tokens", json, "{", 400, "invalid-request"),
         ("POST /v1/tokens", "text/plain", "{}", 415, "invalid-request"),
         ("POST /v1/tokens", json, &oversized, 413, "invalid-request"),

@@ -90,13 +90,13 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         use ErrorCode::*;
         let status = match self.0.code {
-            InvalidArgument | InvalidRequest => StatusCode::BAD_REQUEST,
+            InvalidRequest => StatusCode::BAD_REQUEST,
             Unauthenticated => StatusCode::UNAUTHORIZED,
             PermissionDenied => StatusCode::FORBIDDEN,
             NotFound => StatusCode::NOT_FOUND,
             AlreadyExists | NotInCluster | WrongState | Unsupported | HeldElsewhere | StateNotReached
             | AddressInUse => StatusCode::CONFLICT,
-            InvalidSpec | InvalidFile | DiskError | ImageError | NetworkError | TrustError => {
+            InvalidArgument | InvalidSpec | InvalidFile | DiskError | ImageError | NetworkError | TrustError => {
                 StatusCode::UNPROCESSABLE_ENTITY
             }
             Failed => StatusCode::INTERNAL_SERVER_ERROR,
