@@ -316,7 +316,7 @@ fn soak_service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
     run("compose up -d");
     check();
 
-    user.fail_on(&cluster, 0, "volume cp renamed:/db data/db", "for your edits");
+    user.fail_on(&cluster, 0, "volume cp @renamed:/db data/db", "for your edits");
     assert!(run("run -d --name reader -v ./data:/all:ro shell").contains("lacks what workloads have written"));
     user.fail_on(&cluster, 0, "compose -p other up -d", "which it would not see");
     write_file("colour: red", "");
