@@ -77,7 +77,13 @@ pub fn records(store: &mut impl Store, dir: &HostDir) -> Result<StoreSummary, Er
 fn primary_claim(view: &ClusterView, workload: &WorkloadName) -> ClaimState {
     let Some(host) = view.primary_host(workload) else { return ClaimState::default() };
     let replica = view.replica(host, workload).expect("a primary has a report");
-    ClaimState { generation: replica.generation(), host: Some(host.clone()), number: replica.number, is_held: true }
+    ClaimState {
+        generation: replica.generation(),
+        host: Some(host.clone()),
+        number: replica.number,
+        is_held: true,
+        previous_host: None,
+    }
 }
 
 fn reconcile(view: &ClusterView, records: &ClusterRecords) {

@@ -359,7 +359,9 @@ impl ClusterView {
         let newest = others.into_iter().max_by_key(|(_, copy)| copy.rank());
         let previous_primary = newest.filter(|(_, copy)| copy.is_from_primary && copy.generation >= own.generation);
         // A primary that hands over has all writes on its disks. Those of another follower may lag behind.
-        let is_old_primary = |host: &HostName| *host == workload.home && host != self.disk_host(workload);
+        // The record names an earlier primary if the daemon of that one was down.
+        let old_primary = claim.previous_host.as_ref().unwrap_or(&workload.home);
+        let is_old_primary = |host: &HostName| host == old_primary && host != self.disk_host(workload);
         let (host, copy) = previous_primary.or(relabeled.iter().copied().find(|(host, _)| is_old_primary(host)))?;
         // A copy with the new labels contains those with the old ones, so that no host sets its copy aside.
         let equal = relabeled.into_iter().filter(|(_, other)| other.has_same_commits(copy));

@@ -23,6 +23,8 @@ pub struct ClaimState {
     pub number: OperationNumber,
     /// Whether the claim is not released, so that a backup could still take over.
     pub is_held: bool,
+    /// The host of the primary of the previous generation. Only a claim that is held names it.
+    pub previous_host: Option<HostName>,
 }
 
 /// Whether the store could decide a failover.

@@ -50,6 +50,12 @@ fn recovery_just_after_a_restore_needs_a_confirmation() {
     Simulation::with_disks(710_004_368).run();
 }
 
+/// In this seed, a primary moves to a host whose daemon is down, and the power fails while it moves back.
+#[test]
+fn interrupted_switchover_needs_no_operator_although_the_record_names_an_earlier_primary() {
+    Simulation::with_disks(820_000_310).run();
+}
+
 fn run_seeds(run: fn(u64)) {
     let seeds = match env_number("POLLUX_CLUSTER_SEED") {
         Some(seed) => seed..=seed,
@@ -445,7 +451,11 @@ impl Simulation {
                 assert!(!has_copy, "{name} cannot be recovered: {}", cluster.describe());
                 return;
             }
-            let has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
+            let mut has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
+            // The recovery may be what shows that no host has one of the volumes.
+            if !has_recovered && create_missing_volumes(cluster, name) {
+                has_recovered = wait_until_protected(cluster, name, Duration::from_secs(80));
+            }
             assert!(has_recovered, "{name} does not recover: {}", cluster.describe());
         }
         let has_no_crashes =

@@ -86,7 +86,10 @@ pub(crate) fn claim_state(latest_claim: Option<&Claim>, workload: &WorkloadState
     }
     let (host, number) = id.map_or((None, OperationNumber(0)), |id| (Some(id.host), id.number));
     let is_held = !claim.is_tombstone();
-    ClaimState { generation: Generation(claim.generation.0.saturating_sub(u64::from(!is_held))), host, number, is_held }
+    let generation = Generation(claim.generation.0.saturating_sub(u64::from(!is_held)));
+    let predecessor = if is_held { claim.predecessor.as_deref() } else { None };
+    let previous_host = predecessor.and_then(ReplicaId::from_holder).map(|id| id.host);
+    ClaimState { generation, host, number, is_held, previous_host }
 }
 
 #[cfg(test)]
@@ -144,9 +147,12 @@ mod tests {
             host: Some(local_host),
             number: OperationNumber(7),
             is_held: false,
+            previous_host: None,
         };
         assert_eq!(state_of(OperationNumber(6), &held), ClaimState { is_held: true, ..released.clone() });
         assert_eq!(state_of(OperationNumber(6), &tombstone), released);
+        let successor = Claim { predecessor: Some("at.before.3-4711-99".into()), ..held.clone() };
+        assert_eq!(state_of(OperationNumber(0), &successor).previous_host, Some(HostName("before".into())));
         for claim in [&held, &tombstone] {
             assert_eq!(state_of(OperationNumber(7), claim), ClaimState::default());
         }

@@ -31,6 +31,12 @@ fn stale_listing_starts_no_backup_of_a_removed_workload() {
     Simulation::new(10156).run_volume_commands(1);
 }
 
+/// In this seed, a host reads a stale listing in which the workload with this name is being removed.
+#[test]
+fn stale_listing_removes_no_directory_of_a_later_workload() {
+    Simulation::new(820_002_880).run_volume_commands(2);
+}
+
 /// In this seed, a host goes down after it has launched a primary that cannot make its claim yet. An operator then tries to
 /// remove the workload, and to import other data into its volume.
 #[test]

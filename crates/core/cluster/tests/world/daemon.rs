@@ -299,8 +299,10 @@ impl SimCluster {
             if is_held { &claim.holder } else { claim.predecessor.as_ref().expect("a tombstone has one") };
         let (name, number) = last_holder.rsplit_once('-').expect("the holder is a replica");
         let generation = Generation(claim.generation.0 - u64::from(!is_held));
+        let predecessor = if is_held { claim.predecessor.as_deref() } else { None };
         ClaimState {
             generation,
+            previous_host: predecessor.and_then(|holder| holder.rsplit_once('-')).map(|(name, _)| host(name)),
             host: Some(host(name)),
             number: OperationNumber(number.parse().expect("parse the number")),
             is_held,
@@ -355,6 +357,12 @@ impl SimCluster {
                 && (self.volume_names(&workload.0).iter().all(is_volume_current) || matches!(step, Step::Update(..)));
             let stored_id = self.store.view.workloads.get(&workload).map(|stored| stored.requirements.record_id);
             if matches!(step, Step::StartBackup(_)) && stored_id != Some(record.requirements.record_id) {
+                continue;
+            }
+            // As in the daemon, a stale listing of a removed workload does not remove the directory of its successor.
+            let saved = self.hosts[name].directories.get(&workload).and_then(|directory| directory.record.as_ref());
+            let is_other = saved.is_some_and(|saved| saved.requirements.record_id != record.requirements.record_id);
+            if step == Step::RemoveFiles && is_other {
                 continue;
             }
             if matches!(step, Step::StartBackup(_) | Step::FailStart { .. }) && !self.prepare_directory(name, &record) {
