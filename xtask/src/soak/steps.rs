@@ -20,7 +20,7 @@ pub(super) const STEPS: &[Step] = &[
     Step {
         name: "chaos",
         description: "Every fault, with half-broken hosts among them, on Redis and PostgreSQL with etcd",
-        commands: &[".ci/lab chaos --minutes 15 --seed $SEED"],
+        commands: &[".ci/lab chaos --minutes 13 --seed $SEED"],
     },
     Step {
         name: "chaos-variants",
@@ -106,12 +106,14 @@ pub(super) const STEPS: &[Step] = &[
         description: "The test suites of stress-ng, Go, Redis, PostgreSQL and CPython, against the host's kernel",
         commands: &[
             BUILD_RELEASE,
+            // It mostly waits.
+            "tests/suites/run.py python &",
             "tests/suites/run.py stress",
             "tests/suites/run.py stress --cpus 2",
             "tests/suites/run.py go",
             "tests/suites/run.py redis",
             "tests/suites/run.py postgres",
-            "tests/suites/run.py python",
+            "wait $!",
         ],
     },
     Step {

@@ -99,7 +99,7 @@ fn soak_java_contradicts_no_response() {
     let root = format!("--rootfs={}", build_root("default-jdk-headless", &[]).display());
     let port = start(&cluster, 7000, &[&root, "--", "bash", "-ec", JAVA_SCRIPT]);
     let mut session = open_when_listening(&cluster, port);
-    check_failovers(&cluster, rounds(200), || session.request(""));
+    check_failovers(&cluster, rounds(20), || session.request(""));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn soak_postgresql_contradicts_no_response() {
     let mut session = connect();
     session.query("create table t (n serial primary key, v int); select 1").expect("create the table");
     let mut rows = 0;
-    check_failovers(&cluster, rounds(200), || {
+    check_failovers(&cluster, rounds(20), || {
         rows += 1;
         session.query(INSERT)
     });

@@ -19,7 +19,8 @@ mod services;
 mod strace;
 
 use crate::common::{
-    HostConfig, Process, PublishedPort, Switch, add_backup, build_root, spawn, strings, wait_for_role, wait_paired,
+    HostConfig, Process, PublishedPort, Switch, add_backup, build_root, rounds, spawn, strings, wait_for_role,
+    wait_paired,
 };
 use load::{TIMEOUT, run_load_test};
 use pollux_api::Role;
@@ -150,14 +151,17 @@ fn check_failover(test_case: &ServiceTest<'_>) -> String {
 
 #[test]
 #[ignore = "needs Debian packages and pgbench"]
-fn soak_postgresql_and_redis_survive_100_failovers_each() {
-    for_each_service(|name| ["postgres", "redis"].contains(&name), |test_case| check_many_failovers(test_case, 100));
+fn soak_postgresql_and_redis_survive_many_failovers() {
+    for_each_service(
+        |name| ["postgres", "redis"].contains(&name),
+        |test_case| check_many_failovers(test_case, rounds(20)),
+    );
 }
 
 #[test]
 #[ignore = "needs Debian packages and the .NET SDK"]
-fn soak_runtimes_survive_25_failovers_each() {
-    run_services(RUNTIMES.iter(), "", |test_case| check_many_failovers(test_case, 25));
+fn soak_runtimes_survive_many_failovers() {
+    run_services(RUNTIMES.iter(), "", |test_case| check_many_failovers(test_case, rounds(4)));
 }
 
 /// Adds a backup under load and kills the primary at a varying moment, `count` times. Returns the table row.

@@ -89,12 +89,5 @@ fn check_root(test: &ServiceTest<'_>) -> String {
 #[ignore = "needs Debian packages and objdump"]
 fn soak_only_instructions_are_patched() {
     pollux_testing::require!("objdump");
-    for_each_service(|name| name == "nginx", check_root);
-}
-
-#[test]
-#[ignore = "needs Debian packages and objdump; takes minutes"]
-fn soak_only_instructions_are_patched_in_all_roots() {
-    pollux_testing::require!("objdump");
     for_each_service(|_| true, check_root);
 }

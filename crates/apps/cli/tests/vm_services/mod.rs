@@ -76,11 +76,11 @@ impl<'a> Guest<'a> {
             [guest::kernel_args(&built.image, &disk), strings(&["--memory", "1G", "--net", "cluster"])].concat()
         };
         let primary_flags = flags(guest::fresh_disk(&built.image, dir.join("primary.img")));
-        let backup =
-            protected.then(|| HostConfig::default().start_backup(dir, "backup", &flags(dir.join("backup.img"))));
+        let host = HostConfig { runs_release_binary: true, ..HostConfig::default() };
+        let backup = protected.then(|| host.start_backup(dir, "backup", &flags(dir.join("backup.img"))));
         let primary = match &backup {
-            Some((_, listen)) => HostConfig::default().start_primary(dir, listen, &primary_flags),
-            None => HostConfig::default().start_unprotected_primary(dir, "vm", &primary_flags),
+            Some((_, listen)) => host.start_primary(dir, listen, &primary_flags),
+            None => host.start_unprotected_primary(dir, "vm", &primary_flags),
         };
         let backup = backup.map(|(process, _)| process);
         let ports = switch.published.clone();
