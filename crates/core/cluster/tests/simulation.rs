@@ -440,11 +440,13 @@ impl Simulation {
             assert!(self.is_destructive, "{name} needs an operator: {}", cluster.describe());
             // Follow the hints: restart it, and otherwise continue from the newest copy.
             cluster.change(name, WorkloadState::request_start);
-            wait_until_protected(cluster, name, Duration::from_secs(40));
+            let mut has_started = wait_until_protected(cluster, name, Duration::from_secs(40));
             if create_missing_volumes(cluster, name) {
-                wait_until_protected(cluster, name, Duration::from_secs(80));
+                has_started = wait_until_protected(cluster, name, Duration::from_secs(80));
             }
-            if !recover_from_any_copy(cluster, name) && cluster.primary_host(name).is_none() {
+            // A pending `test-failover` kills the primary as soon as the workload is protected.
+            has_started |= cluster.primary_host(name).is_some();
+            if !recover_from_any_copy(cluster, name) && !has_started {
                 let is_complete = |disk: &DiskName| !cluster.hosts_with_volume(disk).is_empty();
                 let has_copy = cluster.store.view.newest_copy(cluster.workload(name)).is_some()
                     || cluster.volume_names(name).iter().all(is_complete);
