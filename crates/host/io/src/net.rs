@@ -17,7 +17,7 @@ mod tap;
 mod uplink;
 
 pub use device_control::{DeviceGrant, serve_devices};
-pub use netlink::{Link, local_routes};
+pub use netlink::{Link, NetworkMonitor, local_routes};
 pub use tap::TapConfig;
 pub use uplink::{Uplink, UplinkMode};
 

@@ -5,6 +5,7 @@
 use pollux_api::spec::{self, Port, Protocol};
 use pollux_fs::FileVersion;
 use pollux_gateway::{ClusterAddresses, EgressRule, IpNetwork, Proto, SharedAddresses, Subnet};
+use pollux_io::net::NetworkMonitor;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -43,18 +44,42 @@ impl AddressFile {
     }
 }
 
-/// Returns the addresses of this host's interfaces, except those of the loopback network.
-///
-/// Fails as `getifaddrs(3)` does.
-pub fn local_addresses() -> io::Result<BTreeSet<IpAddr>> {
-    Ok(if_addrs::get_if_addrs()?.iter().map(if_addrs::Interface::ip).filter(|ip| !ip.is_loopback()).collect())
+/// The addresses that are this host's own.
+#[derive(Debug)]
+pub struct LocalAddresses {
+    /// The addresses of its interfaces, except those of the loopback network.
+    pub addresses: BTreeSet<IpAddr>,
+    /// The other networks that are its own through a local route. Each is an address and the length of its prefix.
+    pub networks: BTreeSet<(IpAddr, u8)>,
+    monitor: NetworkMonitor,
+    /// Whether a change has not been listed yet.
+    is_stale: bool,
 }
 
-/// Returns the networks that are this host's through a local route, except the loopback network and the single
-/// `addresses` of its interfaces. Each is an address and the length of its prefix.
-///
-/// Fails if the routes cannot be listed.
-pub fn local_networks(addresses: &BTreeSet<IpAddr>) -> io::Result<BTreeSet<(IpAddr, u8)>> {
+impl LocalAddresses {
+    /// Fails if the interfaces or the routes cannot be listed.
+    pub fn list() -> io::Result<Self> {
+        let monitor = NetworkMonitor::subscribe()?;
+        let mut local = Self { addresses: BTreeSet::new(), networks: BTreeSet::new(), monitor, is_stale: true };
+        local.update()?;
+        Ok(local)
+    }
+
+    /// Lists them again if the kernel has reported a change. After an error, the next call tries again.
+    pub fn update(&mut self) -> io::Result<()> {
+        self.is_stale |= self.monitor.take_change();
+        if self.is_stale {
+            let interfaces = if_addrs::get_if_addrs()?;
+            self.addresses = interfaces.iter().map(if_addrs::Interface::ip).filter(|ip| !ip.is_loopback()).collect();
+            self.networks = local_networks(&self.addresses)?;
+            self.is_stale = false;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the networks of the local routes, except the loopback network and the single `addresses`.
+fn local_networks(addresses: &BTreeSet<IpAddr>) -> io::Result<BTreeSet<(IpAddr, u8)>> {
     let mut networks = BTreeSet::new();
     for IpNetwork { address, prefix } in pollux_io::net::local_routes()? {
         let is_single = prefix == if address.is_ipv4() { 32 } else { 128 };
@@ -70,23 +95,23 @@ pub fn local_networks(addresses: &BTreeSet<IpAddr>) -> io::Result<BTreeSet<(IpAd
 #[derive(Clone, Debug)]
 pub struct AddressSource {
     pub host_dir: PathBuf,
-    /// Whether to add [`local_addresses`] and [`local_networks`], which the file lacks if no daemon runs.
+    /// Whether to add the [`LocalAddresses`], which the file lacks if no daemon runs.
     pub lists_interfaces: bool,
     /// Further published ports.
     pub ports: Vec<Port>,
 }
 
 impl AddressSource {
-    fn load(&self, file: AddressFile) -> io::Result<ClusterAddresses> {
+    fn combine(&self, file: AddressFile, local: Option<&LocalAddresses>) -> ClusterAddresses {
         let AddressFile { mut hosts, mut host_networks, neighbors, store, published } = file;
-        if self.lists_interfaces {
-            hosts.extend(local_addresses()?);
-            host_networks.extend(local_networks(&hosts)?);
+        if let Some(local) = local {
+            hosts.extend(&local.addresses);
+            host_networks.extend(&local.networks);
         }
         let host_networks = host_networks.into_iter().map(|(address, prefix)| IpNetwork { address, prefix }).collect();
         let proto = |port: &Port| if port.protocol == Protocol::Udp { Proto::Udp } else { Proto::Tcp };
         let published = published.iter().chain(&self.ports).map(|port| (proto(port), port.host)).collect();
-        Ok(ClusterAddresses { hosts, host_networks, neighbors, store, published })
+        ClusterAddresses { hosts, host_networks, neighbors, store, published }
     }
 
     /// Returns the addresses, and updates them for as long as they are in use.
@@ -102,7 +127,8 @@ impl AddressSource {
             file => file?,
         };
         let addresses = SharedAddresses::default();
-        addresses.set(self.load(file.clone())?);
+        let mut local = if self.lists_interfaces { Some(LocalAddresses::list()?) } else { None };
+        addresses.set(self.combine(file.clone(), local.as_ref()));
         let shared = addresses.clone();
         std::thread::Builder::new().name("addresses".into()).spawn(move || {
             while shared.is_shared() {
@@ -115,9 +141,12 @@ impl AddressSource {
                     file = content;
                     version = current;
                 }
-                if let Ok(current) = self.load(file.clone()) {
-                    shared.set(current);
+                if let Some(local) = &mut local
+                    && let Err(error) = local.update()
+                {
+                    tracing::debug!(%error, "cannot list this host's addresses");
                 }
+                shared.set(self.combine(file.clone(), local.as_ref()));
             }
         })?;
         Ok(addresses)

@@ -22,6 +22,30 @@ fn reaches(session: &mut Session, target: &str) -> bool {
 
 #[test]
 #[ignore = "needs root and iproute2"]
+fn address_that_a_host_gets_later_is_closed_too() {
+    pollux_testing::require!(root, "ip");
+    let network = bridged_network("lateaddr");
+    let listen = |host| network.run_in(host, || Ok(TcpListener::bind("0.0.0.0:9000")?)).expect("listen");
+    let _listeners = [0, 1, HUB].map(listen);
+    network.ip(HUB, "route add local 198.51.100.0/24 dev lo").expect("run ip");
+    network.ip(0, "route add 198.51.100.0/24 via 10.79.0.4").expect("run ip");
+    let cluster = Cluster::in_namespaces(&network, &[]);
+    run_service(&cluster, 0, "vm", "--no-protect -p 80:7000");
+    let mut session = open_from(&network, 1, "10.79.0.1:80");
+    // The gateway notices the changes of its own host, and another host's daemon reports them.
+    for (host, change, target) in [
+        (0, "address add 198.51.100.1/32 dev lo", "198.51.100.1:9000"),
+        (0, "route add local 198.51.100.128/25 dev lo", "198.51.100.200:9000"),
+        (1, "address add 198.51.100.2/32 dev lo", "198.51.100.2:9000"),
+    ] {
+        eventually(&format!("{target} is allowed"), || reaches(&mut session, target).then_some(()));
+        network.ip(host, change).expect("run ip");
+        eventually(&format!("{target} is closed"), || (!reaches(&mut session, target)).then_some(()));
+    }
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
 fn workload_reaches_no_store_no_host_and_no_metadata_service_by_default() {
     pollux_testing::require!(root, "ip");
     let network = bridged_network("egress");

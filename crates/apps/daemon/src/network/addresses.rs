@@ -4,7 +4,7 @@ use super::{lock, plan};
 use crate::host::config::HostDir;
 use crate::store::records::ClusterRecords;
 use pollux_cluster::{DesiredState, Host, HostName};
-use pollux_replica::egress::{AddressFile, local_addresses, local_networks};
+use pollux_replica::egress::{AddressFile, LocalAddresses};
 use pollux_store::{ClusterStore, StoreUrl};
 use std::collections::BTreeSet;
 use std::fs::DirBuilder;
@@ -14,7 +14,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How often this host's interfaces are listed, and the names of the store's servers are resolved.
+/// How often this host's interfaces are checked for a change, and the names of the store's servers are resolved.
 const LIST_INTERVAL: Duration = Duration::from_millis(500);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_REPORTED_NETWORKS: usize = 256;
@@ -60,7 +60,8 @@ impl Addresses {
         let written = Mutex::new(AddressFile::read(dir.path()).unwrap_or_default());
         let sources = Mutex::new(Sources { store: resolve(&url), ..Sources::default() });
         let addresses = Arc::new(Self { dir, sources, written });
-        addresses.list_local()?;
+        let mut local = LocalAddresses::list()?;
+        addresses.set_local(&local);
         let shared = addresses.clone();
         std::thread::Builder::new().name("resolve".into()).spawn(move || {
             loop {
@@ -78,7 +79,9 @@ impl Addresses {
         std::thread::Builder::new().name("addresses".into()).spawn(move || {
             loop {
                 std::thread::sleep(LIST_INTERVAL);
-                if let Err(error) = shared.list_local().and_then(|()| shared.write()) {
+                let listed = local.update();
+                shared.set_local(&local);
+                if let Err(error) = listed.and_then(|()| shared.write()) {
                     tracing::debug!(%error, "cannot update the list of addresses");
                 }
             }
@@ -86,13 +89,10 @@ impl Addresses {
         Ok(addresses)
     }
 
-    fn list_local(&self) -> io::Result<()> {
-        let local = local_addresses()?;
-        let networks = local_networks(&local)?;
+    fn set_local(&self, local: &LocalAddresses) {
         let mut sources = lock(&self.sources);
-        sources.local = local;
-        sources.local_networks = networks;
-        Ok(())
+        sources.local.clone_from(&local.addresses);
+        sources.local_networks.clone_from(&local.networks);
     }
 
     /// Returns the networks that are this host's through a local route, as many as a report can have.

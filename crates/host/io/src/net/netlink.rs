@@ -8,7 +8,8 @@
 
 use pollux_gateway::IpNetwork;
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
@@ -36,6 +37,8 @@ const RT_TABLE_LOCAL: u8 = 255;
 const RTN_LOCAL: u8 = 2;
 const IFF_UP: u32 = 1;
 const IFF_LOWER_UP: u32 = 1 << 16;
+/// `RTMGRP_LINK`, and the groups `IFADDR` and `ROUTE` of IPv4 and of IPv6.
+const MONITORED_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 /// The size of `struct nlmsghdr`, and of `struct ifinfomsg`.
 const HEADER_BYTES: usize = 16;
 
@@ -139,6 +142,34 @@ pub fn local_routes() -> io::Result<Vec<IpNetwork>> {
         }
     }
     Ok(networks)
+}
+
+/// A subscription to the changes of this host's devices, addresses and routes.
+#[derive(Debug)]
+pub struct NetworkMonitor(OwnedFd);
+
+impl NetworkMonitor {
+    /// Fails if the socket cannot be created.
+    pub fn subscribe() -> io::Result<Self> {
+        let socket = open()?;
+        bind(&socket, &SocketAddrNetlink::new(0, MONITORED_GROUPS))?;
+        Ok(Self(socket))
+    }
+
+    /// Returns whether anything may have changed since the previous call. Does not block.
+    #[must_use]
+    pub fn take_change(&self) -> bool {
+        let mut has_changed = false;
+        loop {
+            // A short read discards the rest of the message.
+            match recv(&self.0, &mut [0; HEADER_BYTES][..], RecvFlags::DONTWAIT) {
+                Ok(_) => has_changed = true,
+                Err(Errno::AGAIN) => return has_changed,
+                // After `ENOBUFS`, messages were lost.
+                Err(_) => return true,
+            }
+        }
+    }
 }
 
 fn parse_local_route(message: &[u8]) -> Option<IpNetwork> {
