@@ -318,6 +318,8 @@ fn soak_service_keeps_its_data_when_others_join_it_and_when_it_is_renamed() {
 
     user.fail_on(&cluster, 0, "volume cp @renamed:/db data/db", "for your edits");
     assert!(run("run -d --name reader -v ./data:/all:ro shell").contains("lacks what workloads have written"));
+    // With the same `container_name`, the other project would be refused for that.
+    write_file("", "");
     user.fail_on(&cluster, 0, "compose -p other up -d", "which it would not see");
     write_file("colour: red", "");
     user.fail_on(&cluster, 0, "compose down -v -y", "colour");
