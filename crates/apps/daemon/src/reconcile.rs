@@ -25,7 +25,7 @@ use crate::host::liveness::HEARTBEAT_TIMEOUT;
 use crate::host::revocations::Revocations;
 use crate::host::{files, members};
 use crate::network::Network;
-use crate::state::{ClusterSnapshot, READ_TIMEOUT, SharedState, Wakeup};
+use crate::state::{ClusterSnapshot, FailedStoreMove, READ_TIMEOUT, SharedState, Wakeup};
 use crate::store::record_key::RecordKey;
 use crate::store::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::store::{events, replica_id};
@@ -61,7 +61,7 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the claim of a workload that should run is cached. No record or report shows that an operator has released
 /// it.
 const CLAIM_MAX_AGE: Duration = Duration::from_secs(2);
-/// The pause after a failed attempt to move the store off this host.
+/// The pause between two attempts to move the store to the same host.
 const STORE_MOVE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The parts of the daemon that have threads of their own, and that the loop instructs.
@@ -90,7 +90,6 @@ pub(crate) struct Daemon<S> {
     pub(crate) network: Network,
     heartbeats: Heartbeats,
     store_mover: StoreMover,
-    store_move_failed_at: Option<Instant>,
     pub(crate) reconciler: Reconciler,
     pub(crate) records: ClusterRecords,
     pub(crate) view: ClusterView,
@@ -133,7 +132,6 @@ impl<S: Store> Daemon<S> {
             network,
             heartbeats,
             store_mover,
-            store_move_failed_at: None,
             records: Default::default(),
             view: Default::default(),
             replicas: Default::default(),
@@ -262,19 +260,23 @@ impl<S: Store> Daemon<S> {
 
     /// Moves the built-in store away before any replica, if this host is about to go down. Returns whether it has moved.
     fn hand_over_store(&mut self) -> bool {
-        let is_due = self.store_move_failed_at.is_none_or(|at| at.elapsed() > STORE_MOVE_PAUSE);
-        if !is_due || self.view.store_host.as_ref() != Some(&self.config.name) {
+        if self.view.store_host.as_ref() != Some(&self.config.name) {
             return false;
         }
         let Some(successor) = self.view.store_successor() else { return false };
-        let url = store_mover::built_in_url(successor, &self.view.hosts[successor].address);
-        let result = url.and_then(|url| self.store_mover.move_to(&url));
-        if let Err(error) = &result {
-            tracing::warn!("{}", error.to_line());
-            self.store_move_failed_at = Some(Instant::now());
+        let failure = self.shared.lock().failed_store_move.clone();
+        if failure.is_some_and(|failure| failure.to == *successor && failure.at.elapsed() < STORE_MOVE_PAUSE) {
+            return false;
         }
-        self.shared.lock().store_move_error = result.clone().err();
-        result.is_ok()
+        let url = store_mover::built_in_url(successor, &self.view.hosts[successor].address);
+        let Err(error) = url.and_then(|url| self.store_mover.move_to(&url)) else {
+            self.shared.lock().failed_store_move = None;
+            return true;
+        };
+        tracing::warn!("{}", error.to_line());
+        let failure = FailedStoreMove { to: successor.clone(), error, at: Instant::now() };
+        self.shared.lock().failed_store_move = Some(failure);
+        false
     }
 
     /// Protects the workloads that were created while this host was the only one, unless an operator has decided.

@@ -41,6 +41,13 @@ pub(crate) struct Wakeup {
     pub(crate) alive: Option<BTreeSet<HostName>>,
 }
 
+#[derive(Clone, Debug)]
+pub(crate) struct FailedStoreMove {
+    pub(crate) to: HostName,
+    pub(crate) error: Error,
+    pub(crate) at: Instant,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Inner {
     pub(crate) snapshot: ClusterSnapshot,
@@ -54,8 +61,12 @@ pub(crate) struct Inner {
     pub(crate) store_epoch: Epoch,
     /// The webhook's record as it was last read, for a forced move.
     pub(crate) webhook: Option<crate::store::webhook::WebhookRecord>,
-    /// Why the built-in store could not leave this host.
-    pub(crate) store_move_error: Option<Error>,
+    /// The last attempt to move the built-in store off this host, if it has failed.
+    pub(crate) failed_store_move: Option<FailedStoreMove>,
+    /// When this host has last agreed to take the built-in store, unless that move has ended.
+    pub(crate) store_accepted_at: Option<Instant>,
+    /// Whether the shutdown is past the point at which it could pass the built-in store on.
+    pub(crate) refuses_store: bool,
     pub(crate) disk: DiskProbes,
     /// See [`pollux_cluster::HostReport::is_leaving`].
     pub(crate) is_leaving: bool,

@@ -282,6 +282,7 @@ impl StoreMover {
             tracing::warn!(error = %error_line(&error), "cannot record where the store is");
         }
         self.shared.lock().store_epoch = self.store.location().epoch;
+        self.shared.lock().store_accepted_at = None;
         if self.abandon_own_store() {
             self.resume();
         }
@@ -301,6 +302,9 @@ impl StoreMover {
     pub(crate) fn probe_target(&self, url: &str) -> Result<(), Error> {
         let unreachable = |cause: String| Error::new(ErrorCode::Unreachable, cause);
         let url: StoreUrl = url.parse().map_err(|error| unreachable(error_line(&error)))?;
+        if url == self.own_url {
+            self.accept_store()?;
+        }
         let addresses = match &url {
             StoreUrl::Host { address, .. } => vec![address.to_string()],
             StoreUrl::Witness(address) => vec![address.clone()],
@@ -319,6 +323,16 @@ impl StoreMover {
             }
         }
         Err(unreachable(failures.join("; ")))
+    }
+
+    /// Agrees to take the built-in store. A shutdown then waits for it, and passes it on.
+    fn accept_store(&self) -> Result<(), Error> {
+        let mut state = self.shared.lock();
+        if state.refuses_store {
+            return Err(Error::new(ErrorCode::WrongState, "it is shutting down"));
+        }
+        state.store_accepted_at = Some(Instant::now());
+        Ok(())
     }
 
     /// The inner error is the peer's.

@@ -4,7 +4,7 @@ use super::recovery::{Counter, copy_directory, power_off};
 use crate::common::cluster::Cluster;
 use crate::common::{Signal, eventually, path_in, release_binary};
 use pollux_api::spec::MachineKind;
-use pollux_api::{ErrorCode, State, StoreFault};
+use pollux_api::{ErrorCode, HostState, State, StoreFault};
 use pollux_arbiter::relocation::{self, Movable, Move};
 use pollux_arbiter::{Arbiter, Location, Marker, MarkerState};
 use pollux_store::DirectoryStore;
@@ -121,6 +121,31 @@ fn survivor_of_two_hosts_continues_after_a_forced_move() {
     cluster.run_ok(1, &["serve", "daemon", "--shutdown"]);
     assert_eq!(store_host(&cluster, 0).as_deref(), Some("host1"));
     counter.check(0);
+}
+
+#[test]
+fn store_reaches_the_host_that_stays_when_two_hosts_shut_down_together() {
+    // The store's host chooses the second host, whose shutdown begins before or after that.
+    for delay_ms in [0, 200] {
+        let cluster = with_built_in_store(3);
+        eventually("all hosts are up", || {
+            let hosts = cluster.client(0).daemon().hosts().ok()?.hosts;
+            (hosts.iter().filter(|host| host.state == HostState::Up).count() == 3).then_some(())
+        });
+        let shut_down = |host| cluster.run_ok(host, &["serve", "daemon", "--shutdown"]);
+        // The move waits for each host that is up, so the second host has time to exit.
+        cluster.signal(2, Signal::STOP);
+        std::thread::scope(|scope| {
+            scope.spawn(|| shut_down(0));
+            std::thread::sleep(Duration::from_millis(delay_ms));
+            scope.spawn(|| shut_down(1));
+            std::thread::sleep(Duration::from_millis(700));
+            cluster.signal(2, Signal::CONT);
+        });
+        let store = cluster.client(2).daemon().store().expect("ask the daemon");
+        assert_eq!(store.host.map(|name| name.0).as_deref(), Some("host3"), "after {delay_ms} ms");
+        assert_eq!(store.fault, None, "after {delay_ms} ms");
+    }
 }
 
 #[test]

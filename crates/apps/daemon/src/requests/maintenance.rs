@@ -49,11 +49,12 @@ impl<S: Store> Handler<S> {
         let started = Instant::now();
         self.shared.update(|state| {
             state.is_leaving = true;
-            state.store_move_error = None;
+            state.failed_store_move = None;
         });
         self.wait_for_store_move(started, drain_timeout);
         self.wait_for_moves(started, drain_timeout);
-        // A host may have returned meanwhile.
+        self.wait_for_accepted_store(started, drain_timeout);
+        // The store may have arrived meanwhile, or a host may have returned.
         self.wait_for_store_move(started, drain_timeout);
         self.show_store_loss();
         while started.elapsed() < CLIENT_GRACE_PERIOD.min(drain_timeout)
@@ -69,6 +70,19 @@ impl<S: Store> Handler<S> {
         self.shared.lock().shutdown_progress.push(line);
     }
 
+    /// Refuses further moves of the built-in store to this host, and waits for the one that it has accepted. The store's
+    /// host may have chosen this one before it could read of the shutdown.
+    fn wait_for_accepted_store(&self, started: Instant, timeout: Duration) {
+        self.shared.lock().refuses_store = true;
+        while started.elapsed() < timeout {
+            let accepted_at = self.shared.lock().store_accepted_at;
+            if accepted_at.is_none_or(|at| at.elapsed() > STORE_TIMEOUT) {
+                return;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     /// Waits while the reconcile loop can move the built-in store off this host.
     fn wait_for_store_move(&self, started: Instant, timeout: Duration) {
         if self.store_mover.store_host().as_ref() != Some(&self.config.name) {
@@ -78,9 +92,12 @@ impl<S: Store> Handler<S> {
             if host != self.config.name {
                 return self.show_progress(format!("the store has moved to {host}"));
             }
+            // A host that has refused the store is no longer the successor in a view that is read afterwards.
+            let failed_host = self.shared.lock().failed_store_move.clone().map(|failure| failure.to);
             let snapshot = self.shared.wait_fresh_or_stale();
-            let has_failed = snapshot.error.is_some() || self.shared.lock().store_move_error.is_some();
-            let is_blocked = snapshot.view.store_successor().is_none() || has_failed || started.elapsed() >= timeout;
+            let successor = snapshot.view.store_successor();
+            let has_failed = snapshot.error.is_some() || successor == failed_host.as_ref();
+            let is_blocked = successor.is_none() || has_failed || started.elapsed() >= timeout;
             if is_blocked && self.store_mover.store_host() == Some(host) {
                 return;
             }
@@ -91,7 +108,8 @@ impl<S: Store> Handler<S> {
     fn show_store_loss(&self) {
         let state = self.shared.lock();
         let has_peers = state.snapshot.view.hosts.len() > 1;
-        let cause = state.store_move_error.as_ref().map_or("no other host can take it".into(), Error::to_line);
+        let failure = state.failed_store_move.as_ref();
+        let cause = failure.map_or("no other host can take it".into(), |failure| failure.error.to_line());
         drop(state);
         if has_peers && self.store_mover.store_host().as_ref() == Some(&self.config.name) {
             self.show_progress(format!("the cluster has no store until this host returns: {cause}"));
