@@ -39,15 +39,24 @@ pub(super) const MUTANTS: [Mutant; 4] = [
     },
 ];
 
-/// Mutants that the tests detect. The old primary takes over again, so the workload survives them.
-pub(super) const TESTED_MUTANTS: [Mutant; 1] = [Mutant {
-    name: "ignores-refusal",
-    rule: "an exchange begins only after the successor has shown that it could take over",
-    file: REPLICA_EXCHANGE,
-    old: "Stage::Preparing { .. } | Stage::Refused => ExchangeProgress::Refused,",
-    new: "Stage::Preparing { .. } | Stage::Refused => {
+/// Mutants that only the tests detect, because the workload survives them.
+pub(super) const TESTED_MUTANTS: [Mutant; 2] = [
+    Mutant {
+        name: "exchange-forgets-stop",
+        rule: "the old primary exits if that was requested while it handed over",
+        file: REPLICA_EXCHANGE,
+        old: "if self.shutdown.is_stop_requested() || self.handover.is_terminating() {",
+        new: "if self.shutdown.is_stop_requested() && self.handover.is_terminating() {",
+    },
+    Mutant {
+        name: "ignores-refusal",
+        rule: "an exchange begins only after the successor has shown that it could take over",
+        file: REPLICA_EXCHANGE,
+        old: "Stage::Preparing { .. } | Stage::Refused => ExchangeProgress::Refused,",
+        new: "Stage::Preparing { .. } | Stage::Refused => {
                 attempt.stage = Stage::Approaching { other: None };
                 attempt.stage_began_at = now;
                 ExchangeProgress::Running
             }",
-}];
+    },
+];

@@ -205,6 +205,12 @@ impl<M: Replayable> PrimaryLoop<M> {
         if let Some((from, message)) = self.successor_message {
             backup_loop.handle_event(io, now, Event::Message(from, message));
         }
+        // These requests have arrived too late to prevent the exchange.
+        if self.shutdown.is_stop_requested() || self.handover.is_terminating() {
+            backup_loop.handle_event(io, now, Event::Stop);
+        } else if self.handover.must_exit {
+            backup_loop.handle_event(io, now, Event::Leave);
+        }
         backup_loop
     }
 }

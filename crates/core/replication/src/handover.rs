@@ -63,6 +63,10 @@ impl HandoverState {
         self.pending.is_some()
     }
 
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.pending.is_some_and(|pending| pending.cause == HandoverCause::Terminate)
+    }
+
     /// Requests a handover. `Terminate` overrides the cause of a pending request, because the process must
     /// exit in any case. Any other cause after which this replica halts overrides an exchange of roles.
     pub(crate) fn request(&mut self, cause: HandoverCause) {

@@ -155,6 +155,17 @@ fn guest_sees_no_disk_error_while_a_claim_is_undecided() {
 }
 
 #[test]
+fn old_primary_exits_if_that_was_requested_while_it_handed_over() {
+    for event in [Event::Stop, Event::Leave, Event::HandOver(HandoverCause::Terminate)] {
+        let [mut old, mut new] = handed_over();
+        old.run([event.clone()]);
+        new.run([Event::ClaimResult(GENERATION_2, ClaimResult::Won)]);
+        exchange_messages(&mut old, &mut new);
+        assert_eq!(old.outcome, Some(Outcome::Halted(HaltCause::Protocol(HaltReason::Left))), "{event:?}");
+    }
+}
+
+#[test]
 fn old_primary_halts_if_it_cannot_be_a_backup() {
     let failed_write = Event::DiskDone(DiskCompletion { status: DiskStatus::IoError, ..completion(1) });
     for event in [failed_write, Event::Leave, Event::HandOver(HandoverCause::Terminate)] {
