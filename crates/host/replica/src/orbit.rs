@@ -7,8 +7,8 @@
 //!  backup:   call ─► fork ─► task in the child process ─► result, sent over the link
 //! ```
 //!
-//! Invariants: the VM never waits for a task. The backup runs the tasks if it executes the log, and the primary
-//! otherwise. Whenever that changes, the guest is told that its open calls are lost.
+//! Invariants: the guest waits for a task at most until its memory has been copied. The backup runs the tasks if it
+//! executes the log, and the primary otherwise. Whenever that changes, the guest is told that its open calls are lost.
 //!
 //! See [`calls`] for the open calls, `pollux-replay` for task execution, and `pollux_codec::orbit` for the messages.
 

@@ -474,7 +474,13 @@ impl Machine for NativeMachine {
     }
 
     fn take_output(&mut self) -> Option<Output> {
-        self.outputs.take()
+        let output = self.outputs.take()?;
+        if let Some(original) = &mut self.pool.original
+            && let Err(error) = original.handle_output(&output, &self.pool.memory)
+        {
+            self.pool.abort(&error.to_string());
+        }
+        Some(output)
     }
 
     fn can_receive_packet(&self, slot: SlotId) -> bool {

@@ -6,12 +6,13 @@
 //! ```
 //!
 //! At first, only the chunks that the worker requests are copied, so a short task costs what it touches. A longer one must
-//! not keep the original paused, so the other chunks follow after [`on_demand_time`].
+//! not keep the original paused, so the other chunks follow after [`on_demand_time`], or before a read from a disk.
 //!
 //! Invariant: each chunk is copied at most once, because the worker may change it afterwards.
 
 use pollux_runner_interface::mailbox::{Mailbox, OriginalState, WideWord, Word, wake_one};
 use pollux_runner_interface::memory_file::{CHUNK, HEAP, PAGE, next_data};
+use pollux_types::{DiskOp, DiskRequest, Output};
 use rustix::fs::FallocateFlags;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -91,6 +92,17 @@ impl Original {
             self.copy_next(copy)?;
         }
         Ok(remaining)
+    }
+
+    /// Prepares for an output of the copy. This process then serves a read itself, and copies nothing while the disk
+    /// takes its time.
+    pub(crate) fn handle_output(&mut self, output: &Output, copy: &File) -> io::Result<()> {
+        match output {
+            Output::Disk(DiskRequest { op: DiskOp::Read { .. } | DiskOp::ReadChecked { .. }, .. }) => {
+                self.copy_all(copy)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Copies all remaining chunks, and lets the original continue.
@@ -213,6 +225,16 @@ mod tests {
         assert_eq!(fixture.bytes(), [1, 2, 1]);
         assert_eq!(fixture.pause.read(&mut [0]).expect("read the pipe"), 0, "the original continues");
         assert_eq!(fixture.request(0, CHUNK), OriginalState::CopiedAll as u32);
+    }
+
+    #[test]
+    fn original_does_not_wait_for_a_read_from_a_disk() {
+        let Fixture { mut original, copy, .. } = Fixture::new();
+        let request = |op| Output::Disk(DiskRequest { slot: 0, request: 1, op });
+        original.handle_output(&request(DiskOp::Flush), &copy).expect("handle the flush");
+        assert_eq!(original.copied_bytes(), 0);
+        original.handle_output(&request(DiskOp::Read { offset: 0, len: 512 }), &copy).expect("handle the read");
+        assert!(original.memory.is_none());
     }
 
     #[test]
