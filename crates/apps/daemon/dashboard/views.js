@@ -280,15 +280,27 @@ function volumeRow({ name, workload, targets, hosts, usage, size: limit, missing
 
 const volumes = (state) => table(["Name", "Mounted at", "Workload", "Hosts", "Used", "Size", "On disk"], state.volumes.map(volumeRow));
 
+// Returns the points of each unbroken series of samples, so that no line crosses a time without any.
+function chartSegments(values, highest) {
+  const segments = [];
+  for (const [index, value] of values.entries()) {
+    if (value == null) continue;
+    if (values[index - 1] == null) segments.push([]);
+    segments.at(-1).push([HISTORY_LENGTH - values.length + index, 43 - (40 * value) / highest]);
+  }
+  return segments;
+}
+
 function chart(title, values, current, caption, format = duration) {
   const highest = Math.max(Number.MIN_VALUE, ...values.map((value) => value ?? 0));
-  const points = values.flatMap((value, index) => (value == null ? [] : [[HISTORY_LENGTH - values.length + index, 43 - (40 * value) / highest]]));
-  const area = points.length > 0 ? [[points[0][0], 44], ...points, [points.at(-1)[0], 44]] : [];
+  const segments = chartSegments(values, highest);
+  const area = (points) => h("polygon", { points: [[points[0][0], 44], ...points, [points.at(-1)[0], 44]].join(" ") });
+  const line = (points) => h("polyline", { points: points.join(" ") });
   return h("div", { class: "chart" },
     h("div", { class: "row" }, h("span", { class: "muted" }, title), h("strong", { class: "end" }, format(current))),
     h("svg", { viewBox: `0 0 ${HISTORY_LENGTH - 1} 44`, preserveAspectRatio: "none", "aria-hidden": true },
-      h("polygon", { points: area.join(" ") }), h("polyline", { points: points.join(" ") })),
-    h("small", { class: "muted" }, points.length > 0 ? `${caption}; highest ${format(highest)}` : "No samples yet"));
+      segments.map(area), segments.map(line)),
+    h("small", { class: "muted" }, segments.length > 0 ? `${caption}; highest ${format(highest)}` : "No samples yet"));
 }
 
 function joinProgress(join) {
