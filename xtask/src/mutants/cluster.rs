@@ -25,7 +25,7 @@ const RESTORE: &str = "crates/core/cluster/src/restore.rs";
 const SPACE: &str = "crates/core/cluster/src/space.rs";
 const START: &str = "crates/core/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 64] = [
+pub(super) const MUTANTS: [Mutant; 65] = [
     Mutant {
         name: "growth-keeps-space",
         rule: "a volume without a size shrinks when it is mostly empty",
@@ -473,5 +473,12 @@ pub(super) const MUTANTS: [Mutant; 64] = [
         file: DESIRED,
         old: "return self.home != saved.home",
         new: "return false",
+    },
+    Mutant {
+        name: "old-primary-from-record",
+        rule: "the claim names the old primary of an interrupted switchover",
+        file: COPIES,
+        old: "claim.previous_host.as_ref().unwrap_or(&workload.home);",
+        new: "&workload.home;",
     },
 ];
