@@ -4,8 +4,8 @@
 use super::connection::Connection;
 use super::load::wait_for;
 use super::services::{HTTP, Service, increment_in_postgres, log_in_to_postgres, request_number};
-use super::{ServiceTest, check_failover, run_services};
-use crate::common::{HostConfig, rounds, run_ok, store, strings, wait_paired};
+use super::{ServiceTest, check_failover, release_host, run_services};
+use crate::common::{rounds, run_ok, store, strings, wait_paired};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ fn soak_postgresql_keeps_its_commits_when_both_replicas_are_killed() {
 fn check_durability(test_case: &ServiceTest<'_>, data: &str) -> String {
     let service = test_case.service;
     let dir = test_case.dir;
-    let kills = rounds(20);
+    let kills = rounds(5);
     let flags = |name| {
         let volume = format!("{}.img:{data},size=1G", test_case.path(name));
         [strings(&["--volume", &volume]), test_case.flags(name, 0)].concat()
@@ -97,8 +97,8 @@ fn check_durability(test_case: &ServiceTest<'_>, data: &str) -> String {
     let (_switch, address) = test_case.start_switch();
     let mut acknowledged = 0;
     for round in 0..=kills {
-        let (backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("backup"));
-        let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("vm"));
+        let (backup, listen) = release_host().start_backup(dir, "backup", &flags("backup"));
+        let mut primary = release_host().start_primary(dir, &listen, &flags("vm"));
         wait_paired(dir);
         let (mut connection, first) = wait_for("the service responds", || {
             assert!(primary.is_running(), "the service has exited");

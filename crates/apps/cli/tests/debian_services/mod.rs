@@ -90,6 +90,10 @@ impl ServiceTest<'_> {
     }
 }
 
+fn release_host() -> HostConfig {
+    HostConfig { runs_release_binary: true, ..HostConfig::default() }
+}
+
 /// Tests each service that `is_selected` accepts.
 fn for_each_service(is_selected: impl Fn(&str) -> bool, test: fn(&ServiceTest<'_>) -> String) {
     if is_selected("postgres") {
@@ -140,9 +144,9 @@ fn soak_other_services_survive_a_failover() {
 /// Kills the primary under load, and returns the table row.
 fn check_failover(test_case: &ServiceTest<'_>) -> String {
     let (_switch, address) = test_case.start_switch();
-    let (_backup, listen) =
-        HostConfig::default().start_backup(test_case.dir, "backup", &test_case.flags("backup", LARGE_BYTES));
-    let mut primary = HostConfig::default().start_primary(test_case.dir, &listen, &test_case.flags("vm", LARGE_BYTES));
+    let host = release_host();
+    let (_backup, listen) = host.start_backup(test_case.dir, "backup", &test_case.flags("backup", LARGE_BYTES));
+    let mut primary = host.start_primary(test_case.dir, &listen, &test_case.flags("vm", LARGE_BYTES));
     wait_paired(test_case.dir);
     let result = run_load_test(test_case.service, address, &mut primary, |primary| primary.signal(Signal::KILL));
     let [before, after] = result.responses;
@@ -168,7 +172,7 @@ fn soak_runtimes_survive_many_failovers() {
 fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
     let (_switch, address) = test_case.start_switch();
     let dir = test_case.dir;
-    let host = HostConfig { runs_release_binary: true, ..HostConfig::default() };
+    let host = release_host();
     let mut first = host.start_unprotected_primary(dir, "vm", &test_case.flags("vm", LARGE_BYTES));
     let mut survivor: Option<Process> = None;
     let fail_repeatedly = |first: &Process| {
