@@ -35,7 +35,11 @@ fn soak_watch_survives_failovers_and_replay_confirms_its_finding() {
     vm.wait_for_shell();
     let saved = dir_path.join("kept");
     eventually("the history has its snapshot", || InspectClient::open(&replica(dir_path, "backup")).ok());
-    let watcher = spawn(dir_path, "watcher", &[], &strings(&["observe", "backup", "watch"]));
+    // The watcher finds the recordings by the workload's name, which a replica's socket has on a host of its own.
+    let backup_host = dir_path.join("backup-host");
+    std::fs::create_dir(&backup_host).expect("create a directory");
+    std::os::unix::fs::symlink("../backup.sock", backup_host.join("vm.sock")).expect("link the socket");
+    let watcher = spawn(&backup_host, "watcher", &[], &strings(&["observe", "vm", "watch"]));
     let expect_finding = |message: &str, role: Role| {
         wait_for_role(dir_path, "backup", role);
         // Clear the findings, so that only a new check can satisfy the test.
@@ -59,6 +63,7 @@ fn soak_watch_survives_failovers_and_replay_confirms_its_finding() {
         &[kernel_args(image, &dir_path.join("backup.img")), backup_flags(dir_path)].concat(),
     );
     expect_finding(HUNG, Role::Backup);
+    wait_for(dir_path, "backup", "its history has a snapshot", |status| status.history.is_recording);
 
     vm.process.signal(Signal::KILL);
     expect_finding(HUNG, Role::Unprotected);
