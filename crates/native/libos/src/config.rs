@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 use pollux_types::{ConsoleId, SlotId};
+use pollux_volume::Geometry;
 use serde::{Deserialize, Serialize};
 
 /// The console behind the port for Orbit tasks. A backend must end its run at the step that writes to it.
@@ -23,6 +24,19 @@ pub const MAX_OBJECTS: usize = 1 << 17;
 
 /// The read-only bytes of a root file system archive.
 pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;
+
+/// The capacity of a new writable layer. It grows as a volume does.
+const INITIAL_LAYER_BYTES: u64 = 64 << 20;
+
+pub(crate) fn initial_layer_geometry() -> Geometry {
+    Geometry::new(INITIAL_LAYER_BYTES).expect("the capacity is valid")
+}
+
+/// Returns the length in bytes of the blank disk that a new machine needs for its writable layer.
+#[must_use]
+pub fn layer_disk_bytes() -> u64 {
+    initial_layer_geometry().image_bytes
+}
 
 /// A persistent volume.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -86,7 +86,7 @@ mod serde_support;
 
 pub use config::{
     CONSOLE_INPUT_BYTES, LibosConfig, MAX_CPUS, MAX_OBJECTS, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES,
-    ResolverConfig, RootImage, VolumeConfig,
+    ResolverConfig, RootImage, VolumeConfig, layer_disk_bytes,
 };
 pub use errno::Errno;
 pub use limit_counts::{LimitCounts, LimitKind};
@@ -162,8 +162,6 @@ pub use backend::{
 pub use fs::image::RootImageError;
 #[cfg(target_arch = "x86_64")]
 pub use fs::volume::growth::GrowthRequest;
-#[cfg(target_arch = "x86_64")]
-pub use fs::volume::layer::layer_disk_bytes;
 #[cfg(target_arch = "x86_64")]
 pub use id_map::IdMap;
 #[cfg(target_arch = "x86_64")]

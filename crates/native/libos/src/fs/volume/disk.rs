@@ -6,7 +6,6 @@
 
 use super::cache::{PageCache, Read};
 use super::compaction::Compaction;
-use super::layer;
 use super::paging::Paging;
 use super::volume_of;
 use crate::abi::Errno;
@@ -108,7 +107,7 @@ impl Disks {
         let disk = |volume: &VolumeConfig| Disk {
             slot: volume.slot,
             state: if volume.is_layer {
-                DiskState::Open(Box::new(VolumeWriter::without_log(layer::initial_geometry())))
+                DiskState::Open(Box::new(VolumeWriter::without_log(crate::config::initial_layer_geometry())))
             } else {
                 DiskState::Loading(Box::new(VolumeReader::new(volume.bytes)))
             },

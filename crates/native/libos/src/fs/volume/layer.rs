@@ -20,25 +20,13 @@ use crate::node::Node;
 use crate::vma::PAGE;
 use alloc::collections::BTreeMap;
 use alloc::vec;
-use pollux_volume::{BlockMap, Geometry};
+use pollux_volume::BlockMap;
 use serde::{Deserialize, Serialize};
 
-/// The capacity of a new layer. It grows as a volume does.
-const INITIAL_CAPACITY_BYTES: u64 = 64 << 20;
 /// Files up to this size stay in memory, while all files there take less than the smaller of the next two limits.
 const MAX_SMALL_FILE_BYTES: u64 = 256 << 10;
 const MAX_SMALL_FILES_BYTES: u64 = 16 << 20;
 const SMALL_FILES_MEMORY_DIVISOR: u64 = 32;
-
-pub(super) fn initial_geometry() -> Geometry {
-    Geometry::new(INITIAL_CAPACITY_BYTES).expect("the capacity is valid")
-}
-
-/// Returns the length in bytes of the blank disk that a new machine needs for its writable layer.
-#[must_use]
-pub fn layer_disk_bytes() -> u64 {
-    initial_geometry().image_bytes
-}
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Move {

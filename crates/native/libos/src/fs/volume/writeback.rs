@@ -90,7 +90,7 @@ pub(crate) struct VolumeState {
 impl VolumeState {
     pub(crate) fn new(config: &VolumeConfig) -> Self {
         // A persistent volume has its geometry on the disk.
-        let geometry = if config.is_layer { super::layer::initial_geometry() } else { Geometry::default() };
+        let geometry = if config.is_layer { crate::config::initial_layer_geometry() } else { Geometry::default() };
         Self { geometry, ..Self::default() }
     }
 
