@@ -491,4 +491,26 @@ mod tests {
             NativeBuilder::default().push(&pollux_codec::snapshot::encode([(kind::MACHINE, 1, &[0xff; 9][..])]));
         assert!(matches!(result, Err(SnapshotError::Version { kind: kind::MACHINE, found: 1, .. })), "{result:?}");
     }
+
+    /// Returns a snapshot with one page, in whose metadata each number and each length is 1.
+    fn minimal_snapshot() -> Vec<u8> {
+        let ones = [1; PAGE as usize];
+        let (metadata, _) = postcard::take_from_bytes::<SnapshotMetadata>(&ones).expect("decode the metadata");
+        let metadata = postcard::to_allocvec(&metadata).expect("encode the metadata");
+        let mut memory = Vec::new();
+        append_page(&mut memory, 0, &ones);
+        let sections =
+            [(kind::MACHINE, &metadata[..]), (kind::RUNNER, b"runner"), (kind::ROOT, b"root"), (kind::MEMORY, &memory)];
+        pollux_codec::snapshot::encode(sections.map(|(kind, content)| (kind, version_of(kind), content)))
+    }
+
+    #[test]
+    fn seed_of_the_fuzz_target_is_current() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fuzz/seeds/native_snapshot/one-page");
+        if std::env::var_os("POLLUX_BLESS").is_some() {
+            std::fs::write(path, minimal_snapshot()).expect("write the seed");
+        }
+        let seed = std::fs::read(path).expect("read the seed");
+        assert!(parses_as_snapshot(&seed), "hint: POLLUX_BLESS=1 cargo test -p pollux-native seed_of");
+    }
 }
