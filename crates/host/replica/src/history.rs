@@ -11,7 +11,7 @@
 //! - The workload never waits for the history or its directory. If the disk is too slow, the recording ends at a valid
 //!   point, and the history has a gap, which the status reports.
 //! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
-//! - The machine has a single copy-on-write snapshot. New backups and inspection sessions have priority for it.
+//! - The machine has a single copy-on-write snapshot. A new backup takes it from the history, and an observer does not.
 //!
 //! [`crate::host_io::recorder`] encodes the records, a [`writer_process`] writes them within their [`space`], and
 //! `pollux-replay` replays them.
