@@ -2,10 +2,15 @@
 
 use super::table::{Checker, Mutant};
 
+/// The tests then take a quarter of the time, and keep their assertions.
+const OPTIMIZED: &str = "--config=profile.dev.package.pollux-cluster.opt-level=1";
+/// A mutant then changes only a small unit.
+const SMALL_UNITS: &str = "--config=profile.dev.package.pollux-cluster.codegen-units=256";
+
 pub(super) const CHECKER: Checker = Checker {
     name: "reconciler",
-    build: &["build", "-p", "pollux-cluster", "--tests"],
-    run: &["test", "-q", "-p", "pollux-cluster", "--tests"],
+    build: &["build", OPTIMIZED, SMALL_UNITS, "-p", "pollux-cluster", "--tests"],
+    run: &["test", OPTIMIZED, SMALL_UNITS, "-q", "-p", "pollux-cluster", "--tests"],
     violation_status: 101,
 };
 

@@ -2,22 +2,34 @@
 
 use super::table::{Checker, JOINING, Mutant};
 
-const BUILD: &[&str] = &["build", "-p", "pollux-sim", "--example", "model", "--example", "seeds"];
+const BUILD: &[&str] = &["build", "--release", "-p", "pollux-sim", "--example", "model", "--example", "seeds"];
 pub(super) const MODEL: Checker = Checker {
     name: "remus-model",
     build: BUILD,
-    run: &["run", "-q", "-p", "pollux-sim", "--example", "model", "--", "remus", "remus-join", "remus-switch"],
+    run: &[
+        "run",
+        "--release",
+        "-q",
+        "-p",
+        "pollux-sim",
+        "--example",
+        "model",
+        "--",
+        "remus",
+        "remus-join",
+        "remus-switch",
+    ],
     violation_status: 10,
 };
 pub(super) const SIM: Checker = Checker {
     name: "remus-sim",
-    run: &["run", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "1000"],
+    run: &["run", "--release", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "1000"],
     ..MODEL
 };
 /// Every seed has a spare host, so that backups join often enough for a primary to fail just after a join.
 pub(super) const JOIN_SIM: Checker = Checker {
     name: "remus-join-sim",
-    run: &["run", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "--hosts", "3", "1000"],
+    run: &["run", "--release", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "--remus", "--hosts", "3", "1000"],
     ..MODEL
 };
 

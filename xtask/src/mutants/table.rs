@@ -48,8 +48,8 @@ pub(crate) const CHECKERS: [Checker; 2] = [
 /// The simulator of a whole deployment, with 1,000 seeds.
 pub(crate) const SIM: Checker = Checker {
     name: "sim",
-    build: &["build", "--release", "-p", "pollux-sim", "--no-default-features", "--example", "seeds"],
-    run: &["run", "--release", "-q", "-p", "pollux-sim", "--no-default-features", "--example", "seeds", "--", "1000"],
+    build: &["build", "--release", "-p", "pollux-sim", "--example", "seeds"],
+    run: &["run", "--release", "-q", "-p", "pollux-sim", "--example", "seeds", "--", "1000"],
     violation_status: 10,
 };
 
@@ -68,7 +68,7 @@ const GATE: &str = "crates/core/protocol/src/output_gate.rs";
 const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
 /// The rules of `docs/internals/protocol.md`.
-pub(crate) const MUTANTS: [Mutant; 49] = [
+pub(crate) const MUTANTS: [Mutant; 48] = [
     Mutant {
         name: "checkpoint-ends-early",
         rule: "a checkpoint ends only when all outputs that it covers are released",
@@ -222,13 +222,6 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         file: ARBITER,
         old: "Some(claim) => Err(HeldError { generation: claim.generation, holder: claim.holder.clone() }),",
         new: "Some(claim) => Ok(claim.generation.next()),",
-    },
-    Mutant {
-        name: "no-generation-check",
-        rule: "a primary that sees a newer generation asks the arbiter",
-        file: PRIMARY,
-        old: "if message.generation() > self.generation {",
-        new: "if false {",
     },
     Mutant {
         name: "takeover-before-log-end",
@@ -422,7 +415,14 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
 
 /// Mutants that only the model checker detects. The replication loop, a lossless link or their rarity hides
 /// them from the simulator.
-pub(crate) const MODEL_ONLY: [Mutant; 5] = [
+pub(crate) const MODEL_ONLY: [Mutant; 6] = [
+    Mutant {
+        name: "no-generation-check",
+        rule: "a primary that sees a newer generation asks the arbiter",
+        file: PRIMARY,
+        old: "if message.generation() > self.generation {",
+        new: "if false {",
+    },
     Mutant {
         name: "joins-with-held-outputs",
         rule: "outputs from before the snapshot are released before the join completes",
