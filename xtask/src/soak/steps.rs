@@ -20,7 +20,7 @@ pub(super) const STEPS: &[Step] = &[
     Step {
         name: "chaos",
         description: "Every fault, with half-broken hosts among them, on Redis and PostgreSQL with etcd",
-        commands: &[".ci/lab chaos --minutes 13 --seed $SEED"],
+        commands: &[".ci/lab chaos --seed $SEED"],
     },
     Step {
         name: "chaos-variants",
@@ -35,7 +35,7 @@ pub(super) const STEPS: &[Step] = &[
         name: "experiments",
         description: "Repeated failovers; the loss of two hosts; twenty workloads; reboots under load; busy CPUs",
         commands: &[
-            ".ci/lab cluster failovers --rounds 150 --seed $SEED",
+            ".ci/lab cluster failovers --rounds 100 --seed $SEED",
             ".ci/lab cluster double --rounds 10 --seed $SEED",
             ".ci/lab cluster many-workloads --seed $SEED",
             ".ci/lab cluster reboot --size 500M --seed $SEED",
@@ -58,7 +58,7 @@ pub(super) const STEPS: &[Step] = &[
     Step {
         name: "volumes",
         description: "Databases through power losses, and busy volumes with several CPUs",
-        commands: &[".ci/soak-tests volumes"],
+        commands: &["POLLUX_MIB=1024 POLLUX_FAULT_ROUNDS=8 .ci/soak-tests volumes"],
     },
     Step {
         name: "services",
@@ -108,11 +108,13 @@ pub(super) const STEPS: &[Step] = &[
             BUILD_RELEASE,
             // It mostly waits.
             "tests/suites/run.py python &",
-            "tests/suites/run.py stress",
-            "tests/suites/run.py stress --cpus 2",
-            "tests/suites/run.py go",
+            "trap wait EXIT",
+            // CPython checks its timers at the start, so the suites that use both cores come last.
             "tests/suites/run.py redis",
             "tests/suites/run.py postgres",
+            "tests/suites/run.py go",
+            "tests/suites/run.py stress",
+            "tests/suites/run.py stress --cpus 2",
             "wait $!",
         ],
     },

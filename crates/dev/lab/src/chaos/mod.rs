@@ -45,9 +45,9 @@ pub struct ChaosArgs {
     /// Chooses the faults and their timing [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// Start no further fault after this time
-    #[arg(long, default_value_t = 60.0)]
-    minutes: f64,
+    /// Start no further fault after this time [default: end when each fault has been injected once]
+    #[arg(long)]
+    minutes: Option<f64>,
     /// Inject only these faults [default: all that apply, in a new random order each time]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
@@ -164,13 +164,21 @@ impl Chaos<'_> {
         self.random.below(count as u64) as usize
     }
 
+    fn is_finished(&self, started: Instant, faults: &[Fault]) -> bool {
+        match self.args.minutes {
+            Some(minutes) => started.elapsed().as_secs_f64() >= minutes * 60.0,
+            // No fault is repeated before all have been injected.
+            None => self.round >= faults.len() as u64,
+        }
+    }
+
     fn run(mut self, faults: &[Fault]) -> Result<Report> {
         self.deployment.recover()?;
         self.save_store()?;
         let started = Instant::now();
         let mut remaining = Vec::new();
         let mut resources = Resources::new();
-        while started.elapsed().as_secs_f64() < self.args.minutes * 60.0 {
+        while !self.is_finished(started, faults) {
             resources.poll(&self.deployment.testbed);
             if remaining.is_empty() {
                 remaining = faults.to_vec();
