@@ -205,3 +205,16 @@ POLLUX_TEST(kill_for_memory_releases_robust_mutexes) {
     EQUAL(wait_status(running), SIGKILL);
     for (int i = 0; i < 2; i++) EQUAL(pthread_mutex_trylock(&mutexes[i]), EOWNERDEAD);
 }
+
+// The shared memory is exactly as much as a kill may log at first, and the head of glibc's robust list adds a page.
+POLLUX_TEST(kill_for_memory_counts_robust_lists_toward_the_logged_state) {
+    pid_t child = CHILD(
+        char *shared = OK(mmap(NULL, 96 * MIB, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
+        char *data = map_private(480 * MIB);
+        memset(data, 1, 380 * MIB);
+        usleep(100);
+        memset(shared, 1, 96 * MIB);
+        memset(data + 380 * MIB, 1, 100 * MIB);
+        for (;;) __asm__ volatile("" : : "r"(data), "r"(shared) : "memory"));
+    EQUAL(wait_status(child), SIGKILL);
+}

@@ -427,11 +427,16 @@ impl Core {
     }
 
     /// With `shared_only`, returns what a replica needs to kill the running process: its shared memory and its robust lists.
+    /// Returns `None` if the ranges have more than `max_bytes` together.
     pub(crate) fn dirty_ranges(&mut self, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
         let mut ranges = self.platform.dirty_ranges(max_bytes, shared_only)?;
         if shared_only {
             let pages = self.os.robust_list_pages(self.platform.space, &mut self.platform);
             ranges.extend(pages.into_iter().map(|page| page..page + PAGE));
+        }
+        let total_bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+        if total_bytes > max_bytes {
+            return None;
         }
         self.is_mid_step.then_some(ranges)
     }
