@@ -7,6 +7,7 @@ use crate::common::free_port;
 use crate::common::{Signal, TINY_VM, eventually, path_in};
 use pollux_api::{DesiredState, Health, State, WorkloadInfo};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 fn exit_status(cluster: &Cluster, host: usize, args: &[&str]) -> (Option<i32>, String) {
@@ -17,6 +18,21 @@ fn exit_status(cluster: &Cluster, host: usize, args: &[&str]) -> (Option<i32>, S
 fn wait_for_restarts(cluster: &Cluster, restarts: u64) {
     eventually("the workload has been restarted", || (cluster.info(0).restarts == restarts).then_some(()));
     cluster.wait_for_primary_and_backup();
+}
+
+/// The test's listener stands for a killed daemon of which one thread still waits for the disk.
+#[test]
+fn start_replaces_a_daemon_that_listens_while_it_exits() {
+    let cluster = Cluster::start(1);
+    cluster.run_ok(0, &["serve", "daemon", "--stop"]);
+    let socket = pollux_api::paths::daemon_socket(&cluster.host_dir(0));
+    _ = std::fs::remove_file(&socket);
+    let listener = UnixListener::bind(&socket).expect("listen on the daemon's socket");
+    let mut start = cluster.command(0).args(["serve", "daemon", "--detach"]).spawn().expect("run the command");
+    listener.accept().expect("the command connects");
+    drop(listener);
+    assert!(start.wait().expect("wait for the command").success());
+    cluster.run_ok(0, &["cluster", "hosts"]);
 }
 
 #[test]

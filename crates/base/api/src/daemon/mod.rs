@@ -11,7 +11,7 @@ use crate::client::Connection;
 use crate::error::{Error, ErrorCode};
 use crate::management::{
     Applied, HostList, Job, JobState, ListenerInfo, ListenerSettings, NewToken, ProtectionRequest, RecoveryRequest,
-    StoreInfo, StoreMoveRequest, TokenInfo, WebhookInfo, WebhookSettings,
+    StoreInfo, StoreMoveRequest, TokenInfo, TokenRole, WebhookInfo, WebhookSettings,
 };
 use crate::request::{ReplicaRequest, Side, Task};
 use crate::response::Returns;
@@ -92,7 +92,8 @@ impl DaemonClient {
         Self { timeout, ..self }
     }
 
-    /// Whether a local daemon listens on its socket, even a suspended one. Always true for a remote one.
+    /// Whether a local daemon listens on its socket, even a suspended one, or one that has been killed and has not
+    /// exited yet. Always true for a remote one.
     #[must_use]
     pub fn is_listening(&self) -> bool {
         match &self.transport {
@@ -123,6 +124,11 @@ impl DaemonClient {
 
     fn delete<T: DeserializeOwned>(&self, target: &str) -> Result<T, Error> {
         self.send("DELETE", target, Body::None)
+    }
+
+    /// The role that the daemon gives this client. The response waits neither for the store nor for a disk.
+    pub fn role(&self) -> Result<TokenRole, Error> {
+        self.get("/v1/role")
     }
 
     /// All workloads of the cluster.

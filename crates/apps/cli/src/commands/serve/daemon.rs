@@ -5,7 +5,7 @@ use crate::global::GlobalArgs;
 use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
-use pollux_api::{Error, ErrorCode, HostName, paths};
+use pollux_api::{DaemonClient, Error, ErrorCode, HostName, paths};
 use pollux_daemon::network::{Subnet, allocate_gateway, kill_gateway, stop_gateway};
 use pollux_daemon::{Authenticated, Config, HostDir, check_host_name};
 use pollux_replica::ErrorExt;
@@ -135,7 +135,7 @@ pub fn start(global: &GlobalArgs) -> Result<()> {
     let dir = global.host_state_dir();
     let daemon = global.client().daemon();
     global.require_config()?;
-    if daemon.is_listening() {
+    if wait_for_response_or_exit(&daemon)? == Presence::Responds {
         return Ok(());
     }
     let (mut child, log) = if has_unit(&dir) {
@@ -156,6 +156,30 @@ pub fn start(global: &GlobalArgs) -> Result<()> {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+#[derive(PartialEq, Eq)]
+enum Presence {
+    Responds,
+    Absent,
+}
+
+/// A killed daemon listens until its last thread has exited, which may take as long as a write to a slow disk.
+fn wait_for_response_or_exit(daemon: &DaemonClient) -> Result<Presence> {
+    let daemon = daemon.clone().with_timeout(Some(TIMEOUT));
+    let started = Instant::now();
+    while daemon.is_listening() {
+        if daemon.role().is_ok() {
+            return Ok(Presence::Responds);
+        }
+        if started.elapsed() >= TIMEOUT {
+            let message = "cannot start the daemon: another one listens on its socket, and does not respond";
+            let hint = "kill that process; if it does not exit, check the disk of the state directory";
+            return Err(Error::new(ErrorCode::Unreachable, message).hint(hint).into());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(Presence::Absent)
 }
 
 fn spawn(dir: &HostDir) -> Result<Child> {
