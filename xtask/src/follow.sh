@@ -78,14 +78,16 @@ start_redis() {
     wait_for OK redis-cli -h 127.0.0.1 -p 16379 set colour blue
 }
 
-# power_off HOST...: kills all processes of these hosts at one instant.
+# power_off HOST...: kills all processes of these hosts at one instant, and waits until their last threads have exited.
 power_off() {
-    local hosts
+    local hosts pids
     hosts="$work/($(IFS='|'; echo "$*"))"
     pkill -STOP -f "$hosts"
+    # A process loses its command line with its first thread, but keeps its sockets and locks until its last one exits.
+    pids=$(pgrep -d , -f "$hosts")
     pkill -KILL -f "replica.*$hosts" || true
     pkill -KILL -f "$hosts"
-    while pgrep -f "$hosts" > /dev/null; do sleep 0.1; done
+    while ps -L -o state= -p "$pids" | grep -qv Z; do sleep 0.1; done
 }
 
 power_on() {
