@@ -69,6 +69,7 @@ fn cpu_time(pid: u32) -> Duration {
 #[test]
 #[ignore = "a measurement; needs etcd and x86-64"]
 fn soak_idle_cluster_keeps_its_store_flat() {
+    const SETTLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
     pollux_testing::require!("etcd");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("start etcd");
@@ -87,8 +88,10 @@ fn soak_idle_cluster_keeps_its_store_flat() {
     let mut store = pollux_store::EtcdStore::open(&etcd.url("pollux")).expect("open the store");
     let mut sample = || (store.list("-").expect("read the revision").1, store.health().usage.map(|usage| usage.0));
     // Wait until the primaries are spread over the hosts.
+    let created = Instant::now();
     let mut previous = None;
     while previous.replace(sample()) != previous {
+        assert!(created.elapsed() < SETTLE_TIMEOUT, "the cluster still writes to its store after {SETTLE_TIMEOUT:?}");
         std::thread::sleep(Duration::from_secs(60));
     }
     let started = Instant::now();

@@ -6,11 +6,12 @@
 //! also compares the outcome for each path that both runs have opened. A kind that occurs in only one run
 //! must be listed in `strace.known`, with a reason.
 
-use super::load::run_load_test;
+use super::load::{run_load_test, wait_for};
 use super::{SMALL_BYTES, ServiceTest, taskset_prefixes};
 use crate::common::Process;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 const KNOWN: &str = include_str!("strace.known");
 
@@ -25,6 +26,8 @@ exec strace -f -qq -e signal=none -e 'raw=!openat' -o strace.log chroot --usersp
 "#;
 /// The `execve` calls of `chroot`, `env` and the command itself.
 const SETUP_EXECS: usize = 3;
+/// A trace is complete when it has got no new kind for this long. Its length never settles, because services have timers.
+const QUIET_TIME: Duration = Duration::from_secs(1);
 
 /// A summary of a syscall trace.
 #[derive(Default)]
@@ -89,6 +92,20 @@ impl Trace {
         trace
     }
 
+    /// Like [`Self::read`], once the service has finished what follows its last client, such as the exit of a thread.
+    fn read_complete(path: &str, execs: usize) -> Self {
+        let mut earlier = Self::read(path, execs).kinds;
+        wait_for("the trace gets no new kind", || {
+            std::thread::sleep(QUIET_TIME);
+            let trace = Self::read(path, execs);
+            if trace.kinds == earlier {
+                return Some(trace);
+            }
+            earlier = trace.kinds;
+            None
+        })
+    }
+
     /// Returns the kinds and the failed paths that `other` does not have.
     fn difference(&self, other: &Self) -> Vec<String> {
         let mut unmatched: Vec<String> = self.kinds.difference(&other.kinds).cloned().collect();
@@ -122,13 +139,13 @@ fn trace_on_host(test_case: &ServiceTest<'_>) -> Trace {
     command.stdin(Stdio::null()).stdout(console.try_clone().expect("duplicate the console descriptor")).stderr(console);
     let mut process = Process { child: command.spawn().expect("run unshare"), log };
     run_load_test(test_case.service, address, &mut process, |_| ());
-    Trace::read(&test_case.path("strace.log"), SETUP_EXECS)
+    Trace::read_complete(&test_case.path("strace.log"), SETUP_EXECS)
 }
 
 fn trace_in_pollux(test_case: &ServiceTest<'_>) -> Trace {
     let (mut machine, address) = test_case.start(&[], &["run", "--trace"], SMALL_BYTES);
     run_load_test(test_case.service, address, &mut machine, |_| ());
-    Trace::read(&test_case.path("vm.log"), 0)
+    Trace::read_complete(&test_case.path("vm.log"), 0)
 }
 
 /// Returns a table row: syscalls under Pollux, common kinds, common paths, and known differences.
