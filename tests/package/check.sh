@@ -60,6 +60,17 @@ echo 'set -eux; mkdir /tmp/pollux-tutorial; cd /tmp/pollux-tutorial' > "$work/1/
 awk '$0 == "```" { copy = 0 } copy; $0 == "```sh" { copy = 1 }' docs/tutorial.md >> "$work/1/root/steps"
 on 1 bash /root/steps
 
+echo "--- the witness's unit, first while another program has its port"
+on 2 systemd-run --quiet --unit other systemd-socket-activate --listen 0.0.0.0:7879 --accept true
+retry on 2 bash -c ': <> /dev/tcp/127.0.0.1/7879'
+refusal=$(on 2 pollux serve witness --detach 2>&1 || true)
+grep 'cannot listen on 0.0.0.0:7879' <<< "$refusal"
+on 2 systemctl stop other
+# The second command finds the unit active.
+for _ in 1 2; do on 2 pollux serve witness --detach > /dev/null; done
+on 2 systemctl is-active pollux-witness
+on 2 systemctl disable --now pollux-witness
+
 echo "--- a cluster of the three hosts"
 on 1 chown pollux /srv/store
 on 1 pollux cluster init --store /srv/store --bridge br0

@@ -149,7 +149,9 @@ pub(crate) fn terminate_on_signal(pod: &Arc<Pod>, mut signals: Signals) {
     if let Err(error) = pod.daemon.clone().with_timeout(None).shut_down(Duration::ZERO) {
         tracing::warn!("cannot stop the daemon: {}", error.to_line());
     }
-    pollux_daemon::network::stop_gateway(&pod.dir);
+    if let Err(error) = pollux_daemon::network::stop_gateway(&pod.dir) {
+        tracing::warn!("{}", error.to_line());
+    }
     std::process::exit(0);
 }
 

@@ -2,7 +2,7 @@
 
 use super::gateway::{Session, run_service};
 use super::recovery::{Counter, power_off};
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, signal_process};
 use crate::common::free_port;
 use crate::common::{Signal, TINY_VM, eventually, path_in};
 use pollux_api::{DesiredState, Health, State, WorkloadInfo};
@@ -33,6 +33,22 @@ fn start_replaces_a_daemon_that_listens_while_it_exits() {
     drop(listener);
     assert!(start.wait().expect("wait for the command").success());
     cluster.run_ok(0, &["cluster", "hosts"]);
+}
+
+#[test]
+fn shutdown_ends_a_suspended_gateway() {
+    let cluster = Cluster::start(1);
+    let _counter = Counter::start(&cluster, "--no-protect");
+    // A running workload would delay the shutdown until the daemon has replaced the gateway.
+    cluster.run_ok(0, &["stop", "vm"]);
+    // When the gateway's parent exits, the kernel continues the orphaned process group. See setpgid(2).
+    cluster.run_ok(0, &["serve", "daemon", "--stop"]);
+    cluster.restart(0);
+    let pid = std::fs::read_to_string(cluster.host_dir(0).join("network/pid")).expect("read the gateway's process ID");
+    let pid = pid.parse().expect("parse the process ID");
+    signal_process(pid, Signal::STOP);
+    cluster.run_ok(0, &["serve", "daemon", "--shutdown"]);
+    assert!(!cluster.processes(0).contains(&pid.cast_signed()), "the gateway has exited");
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use super::ROUTE_TIMEOUT;
 use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
 use crate::host::config::HostDir;
-use pollux_api::{Endpoint, Error, GatewayStatus, HostConnections, Request};
+use pollux_api::{Endpoint, Error, ErrorCode, GatewayStatus, HostConnections, Request};
 use pollux_cluster::{HostFault, HostName, WorkloadName};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -60,15 +60,22 @@ pub fn kill_gateway(dir: &HostDir) {
     }
 }
 
-/// Makes this host's gateway reset its connections and exit, and waits at most five seconds for that. The daemon must
-/// not run, or it would start another.
-pub fn stop_gateway(dir: &HostDir) {
-    let Some(pid) = find_gateway(dir) else { return };
-    _ = kill_process(pid, Signal::TERM);
-    let started = Instant::now();
-    while find_gateway(dir).is_some() && started.elapsed() < EXIT_TIMEOUT {
-        std::thread::sleep(super::POLL_INTERVAL);
+/// Makes this host's gateway reset its connections and exit, and kills it after five seconds. The daemon must not run, or
+/// it would start another.
+///
+/// Fails if the gateway has not exited after five more seconds.
+pub fn stop_gateway(dir: &HostDir) -> Result<(), Error> {
+    for signal in [Signal::TERM, Signal::KILL] {
+        let Some(pid) = find_gateway(dir) else { break };
+        _ = kill_process(pid, signal);
+        let started = Instant::now();
+        while find_gateway(dir).is_some() && started.elapsed() < EXIT_TIMEOUT {
+            std::thread::sleep(super::POLL_INTERVAL);
+        }
     }
+    let Some(pid) = find_gateway(dir) else { return Ok(()) };
+    let message = format!("cannot stop the gateway: process {} was killed, and has not exited", pid.as_raw_pid());
+    Err(Error::new(ErrorCode::Failed, message).hint("check the disk of the state directory"))
 }
 
 /// Since when the gateway has reported each host as relayed or unreachable.

@@ -126,7 +126,7 @@ impl DaemonClient {
         self.send("DELETE", target, Body::None)
     }
 
-    /// The role that the daemon gives this client. The response waits neither for the store nor for a disk.
+    /// The role that the daemon gives this client. A local daemon responds without the store.
     pub fn role(&self) -> Result<TokenRole, Error> {
         self.get("/v1/role")
     }

@@ -219,10 +219,7 @@ pub fn shut_down(drain_timeout: Duration, global: &GlobalArgs) -> Result<()> {
     }
     wait_for_exit(global)?;
     // Later the network is down, and the other ends of its connections would not learn of their end.
-    as_owner(global, |global| {
-        stop_gateway(&global.host_state_dir());
-        Ok(())
-    })
+    as_owner(global, |global| Ok(stop_gateway(&global.host_state_dir())?))
 }
 
 fn wait_for_exit(global: &GlobalArgs) -> Result<()> {

@@ -110,12 +110,17 @@ fn open_or_create(dir: &Path) -> Result<DirectoryStore> {
 }
 
 fn start_unit(args: &WitnessArgs, global: &GlobalArgs) -> Result<()> {
+    let address = DEFAULT_ADDRESS.parse()?;
+    let activity = Command::new("systemctl").args(["is-active", "--quiet", UNIT]).status();
+    if !activity.context("cannot run systemctl")?.success() {
+        // Another program that listens there would be taken for the witness.
+        TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    }
     let status = Command::new("systemctl").args(["enable", "--now", "--quiet", UNIT]).status();
     ensure!(
         status.context("cannot run systemctl")?.success(),
         "cannot start the witness: `systemctl enable` has failed"
     );
-    let address = DEFAULT_ADDRESS.parse()?;
     wait_until_listening(address, &format!("`journalctl -u {UNIT}`"), || Ok(false))?;
     let policy = Policy::new(Some(Path::new(UNIT_DIR).join("trust")));
     let as_unit = global.with_host_dir(HostDir(UNIT_DIR.into()));
