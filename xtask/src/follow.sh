@@ -7,7 +7,8 @@ exit_commands=
 
 # Runs a command when the page has ended, also after a failure.
 at_exit() { exit_commands="$1"$'\n'"$exit_commands"; }
-trap 'set +e; eval "$exit_commands"; pkill -KILL -f "$work/host[1-9]"' EXIT
+# The next page uses the same ports.
+trap 'set +e; eval "$exit_commands"; power_off "host[1-9]"' EXIT
 
 # Makes the next commands run on a host. Any other name, such as `client`, is a machine outside the cluster.
 use_host() {
@@ -82,7 +83,7 @@ start_redis() {
 power_off() {
     local hosts pids
     hosts="$work/($(IFS='|'; echo "$*"))"
-    pkill -STOP -f "$hosts"
+    pkill -STOP -f "$hosts" || return
     # A process loses its command line with its first thread, but keeps its sockets and locks until its last one exits.
     pids=$(pgrep -d , -f "$hosts")
     pkill -KILL -f "replica.*$hosts" || true
