@@ -178,10 +178,13 @@ const NAMESPACE_FLAGS: c::c_int = c::CLONE_NEWNS
     | c::CLONE_NEWNET;
 /// The bits of a socket's type, without its flags.
 const SOCKET_TYPE_MASK: u64 = 0xf;
-/// The syscalls with which workers read the clock and pass control. The kernel runs every filter for each of them, and
-/// `seccompiler` compares the numbers one by one, so they come first.
-const FREQUENT: [c::c_long; 6] =
-    [c::SYS_clock_gettime, c::SYS_futex, c::SYS_write, c::SYS_read, c::SYS_sched_yield, c::SYS_rt_sigreturn];
+/// The syscalls with which workers read the clock, pass control and manage memory. The kernel runs every filter for each
+/// of them, and `seccompiler` compares the numbers one by one, so they come first if the job may make them.
+#[rustfmt::skip]
+const FREQUENT: &[c::c_long] = &[
+    c::SYS_clock_gettime, c::SYS_futex, c::SYS_write, c::SYS_rt_sigreturn, c::SYS_mprotect, c::SYS_mmap, c::SYS_pread64,
+    c::SYS_pwrite64, c::SYS_lseek, c::SYS_fallocate, c::SYS_read, c::SYS_sched_yield, c::SYS_munmap, c::SYS_madvise,
+];
 
 /// Returns the name of a syscall on this architecture.
 #[must_use]
@@ -213,6 +216,10 @@ impl Allowlist {
         for syscall in syscalls {
             self.0.insert(*syscall, Vec::new());
         }
+    }
+
+    fn allows_any_arguments(&self, syscall: c::c_long) -> bool {
+        self.0.get(&syscall).is_some_and(Vec::is_empty)
     }
 
     /// Also allows `syscall` if all of `arguments` match.
@@ -346,7 +353,7 @@ fn optional_syscalls(job: Job) -> Vec<c::c_long> {
 }
 
 /// Returns the instructions that precede those of `seccompiler`, which has one action for all refusals.
-fn prefix(job: Job) -> Vec<sock_filter> {
+fn prefix(job: Job, allowlist: &Allowlist) -> Vec<sock_filter> {
     /// `AUDIT_ARCH_X86_64` or `AUDIT_ARCH_AARCH64`.
     const ARCHITECTURE: u32 = if cfg!(target_arch = "x86_64") { 0xc000_003e } else { 0xc000_00b7 };
     let instruction = |code: u32, k: u32, jt: u8, jf: u8| sock_filter { code: code as u16, jt, jf, k };
@@ -361,10 +368,13 @@ fn prefix(job: Job) -> Vec<sock_filter> {
         unknown.clone(),
         load(offset_of!(c::seccomp_data, nr)),
     ];
-    for syscall in FREQUENT {
-        assert!(BASE.contains(&syscall));
-        program.extend([skip_unless(c::BPF_JEQ, syscall as u32), allow.clone()]);
+    let frequent = Vec::from_iter(FREQUENT.iter().filter(|syscall| allowlist.allows_any_arguments(**syscall)));
+    // A jump that is not taken costs less, so all matches jump to one instruction.
+    for (index, syscall) in frequent.iter().enumerate() {
+        let to_allow = (frequent.len() - index) as u8;
+        program.push(instruction(c::BPF_JMP | c::BPF_JEQ | c::BPF_K, **syscall as u32, to_allow, 0));
     }
+    program.extend([instruction(c::BPF_JMP | c::BPF_JA, 1, 0, 0), allow]);
     for syscall in optional_syscalls(job) {
         program.extend([skip_unless(c::BPF_JEQ, syscall as u32), unknown.clone()]);
     }
@@ -383,10 +393,10 @@ fn prefix(job: Job) -> Vec<sock_filter> {
 }
 
 pub(crate) fn compile(job: Job) -> Result<BpfProgram, BackendError> {
-    let rules = Allowlist::for_job(job)?.0;
+    let allowlist = Allowlist::for_job(job)?;
+    let mut program = prefix(job, &allowlist);
     let architecture = std::env::consts::ARCH.try_into()?;
-    let filter = SeccompFilter::new(rules, SeccompAction::Trap, SeccompAction::Allow, architecture)?;
-    let mut program = prefix(job);
+    let filter = SeccompFilter::new(allowlist.0, SeccompAction::Trap, SeccompAction::Allow, architecture)?;
     program.extend(BpfProgram::try_from(filter)?);
     Ok(program)
 }

@@ -80,36 +80,35 @@ impl<T: Split> RangeMap<T> {
         self.ranges.is_empty()
     }
 
-    /// Splits the range that contains `addr` at that address.
-    fn split(&mut self, addr: u64) {
-        let Some((start, value)) =
-            self.get(addr).map(|(found, value)| (found.start, value.skip_bytes(addr - found.start)))
-        else {
-            return;
-        };
-        if start == addr {
-            return;
-        }
-        if let Some(previous) = self.ranges.get_mut(&start) {
-            let end = core::mem::replace(&mut previous.0, addr);
-            self.ranges.insert(addr, (end, value));
-        }
-    }
-
-    /// Removes and returns the parts that lie within `range`.
+    /// Removes the parts that lie within `range`, and returns them in ascending order.
     pub fn remove(&mut self, range: Range<u64>) -> Vec<(Range<u64>, T)> {
         if range.is_empty() {
             return Vec::new();
         }
         self.cache = Default::default();
-        self.split(range.start);
-        self.split(range.end);
-        let starts: Vec<u64> = self.ranges.range(range).map(|(&start, _)| start).collect();
-        let taken = starts.into_iter().filter_map(|start| {
-            let (end, value) = self.ranges.remove(&start)?;
-            Some((start..end, value))
-        });
-        taken.collect()
+        let mut removed = Vec::new();
+        // From the top down, one search finds each part. A `fork` and an `exit` do this for every region.
+        while let Some((&start, entry)) = self.ranges.range_mut(..range.end).next_back() {
+            let (end, value) = *entry;
+            if end <= range.start {
+                break;
+            }
+            if start < range.start {
+                *entry = (range.start, value);
+            } else {
+                self.ranges.remove(&start);
+            }
+            if end > range.end {
+                self.ranges.insert(range.end, (end, value.skip_bytes(range.end - start)));
+            }
+            let part = start.max(range.start)..end.min(range.end);
+            removed.push((part.clone(), value.skip_bytes(part.start - start)));
+            if start <= range.start {
+                break;
+            }
+        }
+        removed.reverse();
+        removed
     }
 
     /// Sets the value of `range`, replacing any overlapped parts.
@@ -132,23 +131,23 @@ impl<T: Split> RangeMap<T> {
     pub fn merge(&mut self, range: Range<u64>, can_merge: impl Fn(&Range<u64>, &T, &T) -> bool) {
         self.cache = Default::default();
         let first = self.ranges.range(..range.start).next_back().map_or(range.start, |(&start, _)| start);
-        let starts: Vec<u64> = self.ranges.range(first..=range.end.max(first)).map(|(&start, _)| start).collect();
-        let mut previous = None;
-        for start in starts {
-            let Some((end, value)) = self.ranges.get(&start) else { continue };
-            let merged = previous.and_then(|previous: u64| {
-                let (left_end, left_value) = self.ranges.get(&previous)?;
-                (*left_end == start && can_merge(&(previous..start), left_value, value)).then_some((previous, *end))
-            });
-            match merged {
-                Some((into, end)) => {
-                    self.ranges.remove(&start);
-                    if let Some(into) = self.ranges.get_mut(&into) {
-                        into.0 = end;
-                    }
-                }
-                None => previous = Some(start),
+        let mut candidates = self.ranges.range_mut(first..=range.end.max(first));
+        let Some((&first_start, mut left)) = candidates.next() else { return };
+        let mut left_start = first_start;
+        let mut merged_starts = Vec::new();
+        for (&right_start, right) in candidates {
+            let (left_end, left_value) = *left;
+            let (right_end, right_value) = *right;
+            if left_end == right_start && can_merge(&(left_start..left_end), &left_value, &right_value) {
+                *left = (right_end, left_value);
+                merged_starts.push(right_start);
+            } else {
+                left_start = right_start;
+                left = right;
             }
+        }
+        for start in merged_starts {
+            self.ranges.remove(&start);
         }
     }
 
@@ -196,6 +195,39 @@ mod tests {
         ranges.insert(30..40, 30);
         ranges.merge(30..40, |previous, a, b| *a + (previous.end - previous.start) == *b);
         assert_eq!(ranges.get(45).map(|(range, _)| range), Some(0..50));
+    }
+
+    /// The start, the end and the first value of three ranges, of which the last two can merge.
+    const PARTS: [(u64, u64, u64); 3] = [(1, 4, 100), (5, 8, 200), (8, 11, 203)];
+
+    fn value_at(ranges: &RangeMap<u64>, addr: u64) -> Option<u64> {
+        ranges.get(addr).map(|(range, value)| value + (addr - range.start))
+    }
+
+    #[test]
+    fn removal_and_merge_keep_the_value_of_every_address() {
+        let mut whole = RangeMap::default();
+        for (start, end, value) in PARTS {
+            whole.insert(start..end, value);
+        }
+        for start in 0..13 {
+            for end in start..13 {
+                let mut rest = whole.clone();
+                let removed = rest.remove(start..end);
+                assert!(removed.is_sorted_by_key(|(part, _)| part.start));
+                assert!(rest.iter().all(|(part, _)| !part.is_empty()));
+                for addr in 0..13 {
+                    let expected = value_at(&whole, addr).filter(|_| !(start..end).contains(&addr));
+                    assert_eq!(value_at(&rest, addr), expected);
+                }
+                for (part, value) in removed {
+                    assert!(start <= part.start && part.start < part.end && part.end <= end);
+                    rest.insert(part, value);
+                }
+                rest.merge(0..13, |left, first, second| first + (left.end - left.start) == *second);
+                assert_eq!(Vec::from_iter(rest.iter()), [(1..4, &100), (5..11, &200)]);
+            }
+        }
     }
 
     #[test]

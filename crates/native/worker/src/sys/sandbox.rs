@@ -117,6 +117,7 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], ref
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
+    const SKIP: u32 = libc::BPF_JMP | libc::BPF_JA;
     const AND: u32 = libc::BPF_ALU | libc::BPF_AND | libc::BPF_K;
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
     let op = |code: u32, k: u32, jump_true: u8, jump_false: u8| libc::sock_filter {
@@ -139,7 +140,13 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], ref
         trap,
         field(offset_of!(libc::seccomp_data, nr)),
     ];
+    // A jump that is not taken costs less, so all matches jump to one instruction.
+    for (index, &syscall) in syscalls.iter().enumerate() {
+        program.push(op(EQUAL, syscall as u32, (syscalls.len() - index) as u8, 0));
+    }
+    program.extend([op(SKIP, 1, 0, 0), allow]);
     for LimitedSyscall { number, argument, free_bits, values } in LIMITED_SYSCALLS {
+        assert!(!syscalls.contains(&number), "a limited syscall must not be allowed with all arguments");
         let mut checks = vec![field(offset_of!(libc::seccomp_data, args) + argument * size_of::<u64>())];
         checks.push(op(AND, !free_bits as u32, 0, 0));
         checks.extend(values.iter().flat_map(|&value| [op(EQUAL, value as u32, 0, 1), allow]));
@@ -147,7 +154,6 @@ fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], arch_options: &[i32], ref
         program.push(op(EQUAL, number as u32, 0, checks.len() as u8));
         program.extend(checks);
     }
-    program.extend(syscalls.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
     program.push(op(EQUAL, libc::SYS_arch_prctl as u32, 0, 2 * arch_options.len() as u8 + 2));
     // The option is an `int`.
     program.push(field(offset_of!(libc::seccomp_data, args)));
