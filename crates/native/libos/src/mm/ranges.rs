@@ -217,7 +217,7 @@ mod tests {
                 assert!(removed.is_sorted_by_key(|(part, _)| part.start));
                 assert!(rest.iter().all(|(part, _)| !part.is_empty()));
                 for addr in 0..13 {
-                    let expected = value_at(&whole, addr).filter(|_| !(start..end).contains(&addr));
+                    let expected = if (start..end).contains(&addr) { None } else { value_at(&whole, addr) };
                     assert_eq!(value_at(&rest, addr), expected);
                 }
                 for (part, value) in removed {
