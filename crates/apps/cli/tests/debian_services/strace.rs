@@ -47,6 +47,9 @@ impl Trace {
             // These syscalls do not return a result.
             _ if matches!(name, "exit" | "exit_group" | "rt_sigreturn") => "ok",
             ["?", ..] => return None,
+            // A signal has interrupted the syscall, and the program never sees this code. `strace` prints it as an error
+            // when it does not decode the syscall. See include/linux/errno.h.
+            ["-1", error, ..] if error.starts_with("ERESTART") => return None,
             ["-1", error, ..] => error,
             _ => "ok",
         };
@@ -161,4 +164,15 @@ pub fn compare(test_case: &ServiceTest<'_>) -> String {
     let paths = host.opened.keys().filter(|path| machine.opened.contains_key(*path)).count();
     let kinds = host.kinds.intersection(&machine.kinds).count();
     format!("{} | {kinds} | {paths} | {}", machine.syscalls, differences.len())
+}
+
+#[test]
+fn syscall_that_a_signal_interrupts_adds_no_kind() {
+    let mut trace = Trace::default();
+    trace.add("pselect6(0x6, 0, 0, 0, 0, 0) = -1 ERESTARTNOHAND (Unknown error 514)");
+    trace.add("wait4(0x11, 0, 0, 0) = -1 ERESTARTSYS (Unknown error 512)");
+    trace.add("clock_nanosleep(0, 0, 0x10, 0) = -1 ERESTART_RESTARTBLOCK (Unknown error 516)");
+    trace.add("openat(AT_FDCWD, \"/fifo\", O_RDONLY) = ? ERESTARTSYS (To be restarted if SA_RESTART is set)");
+    trace.add("wait4(0x11, 0, 0, 0) = -1 ECHILD (No child processes)");
+    assert_eq!(Vec::from_iter(trace.kinds), ["wait4 ECHILD"]);
 }
