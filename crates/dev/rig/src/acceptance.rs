@@ -484,6 +484,8 @@ fn idle_and_delete(cluster: &Cluster) -> Result<()> {
     ensure!(next_postgres_value(cluster)? == value + 1, "a stop has changed the data");
 
     let primary_pod = placement(cluster, "postgres")?.primary_pod;
+    let replaced = if primary_pod == "postgres-pollux-0" { "postgres-pollux-1" } else { "postgres-pollux-0" };
+    let replaced_node = cluster.run(&format!("kubectl get pod {replaced} --output jsonpath={{.spec.nodeName}}"))?;
     cluster.run("kubectl delete -f packaging/kubernetes/examples --timeout 240s; kubectl delete secret postgres")?;
     let kinds =
         "all,pvc,secrets,roles,rolebindings,pdb,endpointslices,controllerrevisions,storerecords,serviceaccounts";
@@ -493,10 +495,19 @@ fn idle_and_delete(cluster: &Cluster) -> Result<()> {
         ensure!(left == claims.collect::<String>() + "serviceaccount/default", "{left}");
         Ok(())
     })?;
-    // The first pod would create a new workload if it did not wait for the others.
-    let replaced = if primary_pod == "postgres-pollux-0" { "postgres-pollux-1" } else { "postgres-pollux-0" };
     cluster.run(&format!("kubectl delete pvc pollux-{replaced}"))?;
-    installation::create_examples(cluster)?;
+    // Without a claim, the pod could get the node of another pod's local volume, and that pod would never get a node.
+    let other_nodes = format!("--selector kubernetes.io/hostname!={replaced_node}");
+    cluster.run(&format!("kubectl cordon {other_nodes}"))?;
+    installation::apply_examples(cluster)?;
+    // This pod would create a new workload if it did not wait for the others.
+    eventually(&format!("{replaced} runs"), || {
+        let pod = cluster.get(&format!("pod {replaced}"))?;
+        ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
+        Ok(())
+    })?;
+    cluster.run(&format!("kubectl uncordon {other_nodes}"))?;
+    installation::wait_until_settled(cluster, &EXAMPLES)?;
     ensure!(next_postgres_value(cluster)? == value + 2, "a new set has not continued with the data of the old one");
     let logs = cluster.run("kubectl pollux logs postgres 2>&1")?;
     ensure!(logs.rsplit("starting PostgreSQL").next().is_some_and(|run| run.contains("was shut down")), "{logs}");

@@ -34,12 +34,18 @@ pub(crate) fn install_pollux(cluster: &Cluster) -> Result<()> {
 }
 
 pub(crate) fn create_examples(cluster: &Cluster) -> Result<()> {
+    apply_examples(cluster)?;
+    wait_until_settled(cluster, &EXAMPLES)
+}
+
+/// Like [`create_examples`], but does not wait.
+pub(crate) fn apply_examples(cluster: &Cluster) -> Result<()> {
     cluster.run(&format!(
         "kubectl create secret generic postgres --from-literal password={PASSWORD} --dry-run=client --output yaml |
              kubectl apply -f -
          kubectl apply -f packaging/kubernetes/examples"
     ))?;
-    wait_until_settled(cluster, &EXAMPLES)
+    Ok(())
 }
 
 /// Returns the condition of a set, or null.
