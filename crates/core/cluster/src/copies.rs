@@ -25,7 +25,7 @@ use pollux_types::Generation;
 /// Why the host that ran a workload last must not start it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum StartBlock {
-    /// `host` has a generation that the store has not granted, so the store was restored.
+    /// `host` has a generation that the store has not granted, so the store was restored or replaced.
     StoreBehind { host: HostName, generation: Generation },
     /// Its disks are missing, or are not those that the last primary has used.
     CopyLost,

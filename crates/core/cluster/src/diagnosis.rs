@@ -494,10 +494,10 @@ impl ClusterView {
         let (cause, hint) = match block.clone() {
             Err(StartBlock::StoreBehind { host, generation }) => (
                 format!(
-                    "the store was restored: it knows generation {}, but {host} has {generation}",
+                    "the store was restored or replaced: it knows generation {}, but {host} has {generation}",
                     claim.generation
                 ),
-                format!("bring all hosts back; {recover}"),
+                format!("bring all hosts back. Otherwise {recover}"),
             ),
             _ if !workload.requirements.has_data && !self.is_alive(host) => {
                 (format!("it ran last on {host}, which is down"), bring_back)

@@ -116,7 +116,15 @@ fn adapt_hint(hint: &str) -> String {
     }
     // A rollback would last only until the next change of the pods.
     let hint = hint.split("; `pollux rollback").next().unwrap_or(hint);
-    hint.replace("`pollux ", "`kubectl pollux ")
+    let hint = hint.replace("`pollux ", "`kubectl pollux ");
+    // A pod that only lacks a node has not lost its data.
+    if let Some((_, recovery)) = hint.split_once(" back. Otherwise ") {
+        return format!(
+            "a missing pod may have the newest data, and the condition PodsReady says why it is missing. If it cannot \
+             return, {recovery}"
+        );
+    }
+    hint
 }
 
 fn describe_workload(config: &PodConfig, observation: &Observation, info: &WorkloadInfo, status: &mut SetStatus) {
@@ -320,6 +328,22 @@ mod tests {
         let status = describe(&config(), &observation, None);
         assert!(message(&status).starts_with("the init container init has exited with status 127, so a program"));
         assert!(!status.is_true(ConditionKind::Available));
+    }
+
+    #[test]
+    fn workload_that_waits_for_a_pod_points_to_it_before_a_recovery() {
+        for hosts in ["all hosts", "b"] {
+            let hint = format!("bring {hosts} back. Otherwise `pollux cluster recover db` lists the copies");
+            let mut observation = stopped();
+            let diagnosis = Diagnosis { state: State::Down, cause: "it waits".into(), hint: Some(hint) };
+            observation.workload.as_mut().unwrap().diagnosis = diagnosis;
+            let status = describe(&config(), &observation, None);
+            assert_eq!(
+                message(&status),
+                "it waits; a missing pod may have the newest data, and the condition PodsReady says why it is missing. \
+                 If it cannot return, `kubectl pollux cluster recover db` lists the copies"
+            );
+        }
     }
 
     #[test]
